@@ -194,7 +194,7 @@ fn add_segments(
     let blocks = length / (BLOCK_BYTES as u32 + 72) / 6 * 6;
     let count = ((u64::from(gib) << 30) / u64::from(geometry.slot_bytes)).next_multiple_of(2 * width);
     let (first_target, first_stripe) = (first + count / 2 * 3, first + count / 2 * 5);
-    // Each device gets the chunks of the store number and the shard index that it has already.
+    // Each device gets the chunks of the store numbers that it has already.
     let indexes =
         |kind| devices.iter().filter_map(|it| it.newest(kind)).fold(0, |mask, it| mask | 1 << it.id.ordinal);
     let listed = indexes(if code.is_some() { SegmentKind::Shard } else { SegmentKind::Checkpoint });
@@ -236,6 +236,7 @@ fn add_segments(
             StripeSource {
                 stripe: Arc::new(StripeRecord { number, code, length, checksums }),
                 index: (nth % width) as u8,
+                stores: (0..code.shards() as u8).collect(),
                 secret: SECRET,
             }
         });
@@ -243,8 +244,13 @@ fn add_segments(
             match (&stripe, device.newest(SegmentKind::Shard)) {
                 (None, _) => device.add_replica(target, SegmentKind::Relocated, length, &index)?,
                 (Some(source), Some(Label { id, epoch, .. })) => {
-                    let id =
-                        ChunkId::shard(id.lane, source.stripe.number, id.ordinal, CreationNumber::ORIGINAL);
+                    let id = ChunkId::shard(
+                        id.lane,
+                        source.stripe.number,
+                        id.ordinal,
+                        id.ordinal,
+                        CreationNumber::ORIGINAL,
+                    );
                     if id.ordinal == source.index {
                         device.add(Label { id, epoch, secret: SegmentSecret::NONE }, length, &index)?;
                     } else if source.index == 0 && u64::from(id.ordinal) >= width {

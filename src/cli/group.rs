@@ -387,9 +387,12 @@ fn show_table(group: &GroupView) -> String {
     rows.extend(erasure_code(group).map(|code| ("Erasure code", code)));
     let stripes = Some(group.outdated_stripes).filter(|stripes| *stripes > 0);
     rows.extend(stripes.map(|stripes| ("Converting", format!("{stripes} stripes left"))));
-    if !group.further_copysets.is_empty() {
-        let copysets = [&group.replica_nodes].into_iter().chain(&group.further_copysets);
-        rows.push(("Copysets", copysets.map(|nodes| nodes.join(", ")).collect::<Vec<_>>().join("\n")));
+    for (name, first, further) in [
+        ("Copysets", &group.replica_nodes, &group.further_copysets),
+        ("Shard copysets", &group.shard_nodes, &group.further_shard_copysets),
+    ] {
+        let copysets: Vec<_> = [first].into_iter().chain(further).map(|nodes| nodes.join(", ")).collect();
+        rows.extend((!further.is_empty()).then(|| (name, copysets.join("\n"))));
     }
     for (name, nodes) in [
         ("Moving off", &group.draining_nodes),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use ashlar_state::{ErasureCode, Group, NodeId, NodeRole, REPLICAS_DEFAULT, State, StoreRole};
+use ashlar_state::{ErasureCode, FailureDomain, Group, NodeId, NodeRole, REPLICAS_DEFAULT, State};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -59,15 +59,9 @@ impl RedundancyView {
         group: &Group,
         unreachable: &[NodeId],
     ) -> Option<String> {
-        let nodes = group
-            .layout
-            .stores
-            .iter()
-            .filter(|it| it.role == StoreRole::Regular)
-            .map(|it| &it.node)
-            .chain(&group.shard_nodes);
+        let nodes = group.layouts().into_iter().flat_map(|layout| layout.regular()).map(|store| &store.node);
         let absent = nodes.filter(|node| {
-            group.spans_nodes() && (unreachable.contains(*node) || !state.placer().is_working(**node))
+            group.can_fail_over() && (unreachable.contains(*node) || !state.placer().is_working(**node))
         });
         let absent: BTreeSet<_> = absent.map(|node| state.membership().node_name(*node)).collect();
         let subject = match Vec::from_iter(absent).as_slice() {
@@ -88,8 +82,10 @@ impl RedundancyView {
         let replicas = group.policy.replicas;
         let mut notes = Vec::new();
         if usize::from(replicas) < usual {
-            let domain =
-                if group.spans_nodes() { group.failure_domain.to_string() } else { "node".to_owned() };
+            let domain = match &group.failure_domain {
+                FailureDomain::Label(label) => label.as_str(),
+                FailureDomain::Device | FailureDomain::Node => "node",
+            };
             notes.push(format!(
                 "Group {name} has {replicas} instead of {usual} replicas, because no further {domain} has an active \
                  device. The count does not rise by itself: add a device there, then run \
@@ -104,7 +100,7 @@ impl RedundancyView {
     pub fn note_on_source(name: &str, group: &Group, source: Option<&Group>) -> Option<String> {
         let is_stronger = |source: &&Group| {
             source.policy.tolerated_failures() > group.policy.tolerated_failures()
-                || (matches!(source.failure_domain, ashlar_state::FailureDomain::Label(_))
+                || (matches!(source.failure_domain, FailureDomain::Label(_))
                     && source.failure_domain != group.failure_domain)
         };
         let source = source.filter(is_stronger).and_then(Self::of)?;

@@ -231,8 +231,7 @@ pub struct GroupView {
     /// The unit of failure that no two replicas have in common: `device`, `node`, or the name of a node label.
     #[serde(default)]
     pub failure_domain: String,
-    /// Names of the nodes of its first copyset, one for each replica. Empty if the failure domain is `device`:
-    /// all replicas are then on the owner.
+    /// Names of the nodes of its first copyset, one for each replica. With the failure domain `device`, all are the owner.
     #[serde(default)]
     pub replica_nodes: Vec<String>,
     /// Names of the nodes of each further copyset. A group that outgrows its nodes gets more copysets, and keeps each
@@ -245,9 +244,12 @@ pub struct GroupView {
     /// Names of the nodes that take its new data while too few of its replicas work.
     #[serde(default)]
     pub spare_nodes: Vec<String>,
-    /// Names of the nodes that store its shards, by shard index. Empty if the failure domain is `device`.
+    /// Names of the nodes of its first copyset for stripes, one for each shard. Empty without an erasure code.
     #[serde(default)]
     pub shard_nodes: Vec<String>,
+    /// Names of the nodes of each further copyset for stripes.
+    #[serde(default)]
+    pub further_shard_copysets: Vec<Vec<String>>,
     /// Names of the nodes whose shards are being moved to others, or converted.
     #[serde(default)]
     pub draining_shard_nodes: Vec<String>,

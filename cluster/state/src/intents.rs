@@ -137,10 +137,7 @@ impl Intents {
         // Nothing may overtake an intent that the node may have started. That is the first one, or all the moves at the
         // front of the queue, which close their groups ahead of their turn.
         let is_move = |intent: &&Intent| {
-            matches!(
-                intent.action,
-                Action::MoveGroup { .. } | Action::ReplaceStore { .. } | Action::ReplaceShard { .. }
-            )
+            matches!(intent.action, Action::MoveGroup { .. } | Action::ReplaceStore { .. })
         };
         let started = self.of_node(node).take_while(is_move).chain(self.next_of(node));
         let own = self.of_project(project).filter(|intent| intent.node == node);

@@ -95,8 +95,7 @@ pub use model::intent::tombstone::{CLEARED_TOMBSTONES_MAX, TOMBSTONES_PER_NODE_M
 pub use model::layout::dependencies::Dependency;
 pub use model::layout::domain::FailureDomain;
 pub use model::layout::moves::{MoveCause, StoreMove};
-pub use model::layout::shards::DrainingShard;
-pub use model::layout::stores::{COPYSETS_MAX, Layout, STORES_MAX, Store, StoreRole, store_mask};
+pub use model::layout::stores::{COPYSETS_MAX, Layout, STORES_MAX, Store, StoreKind, StoreRole, store_mask};
 pub use model::layout::usage::{FULL_PERCENT, GroupUsage, NodeLoad, USAGE_REPORTS_MAX, UsageReport};
 pub use model::operation::{
     OPERATIONS_ENDED_MAX, Operation, OperationKind, OperationProgress, OperationReport, OperationState,

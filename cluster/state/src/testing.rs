@@ -97,7 +97,13 @@ pub fn set_compression(group: &str, compression: Option<Compression>) -> Action 
 #[cfg(test)]
 pub fn vacate(state: &State, group: &str, stores: u64) -> Action {
     let layout_version = state.catalog().groups()[&name(group)].layout.version;
-    Action::Report(NodeReport::VacateStores { group: name(group), layout_version, stores, lanes: u32::MAX })
+    Action::Report(NodeReport::VacateStores {
+        group: name(group),
+        kind: StoreKind::Replicas,
+        layout_version,
+        stores,
+        lanes: u32::MAX,
+    })
 }
 
 #[cfg(test)]

@@ -316,6 +316,12 @@ pub trait Chunks: Clone + 'static {
         !self.info().failed
     }
 
+    /// Tells the store that its lane now has other stores in the same pool. `ordinals` has one element for each node of the
+    /// store, as [`Layout::ordinals_of`](crate::layout::Layout::ordinals_of) returns them.
+    fn set_ordinals(&self, ordinals: &[Ordinals]) {
+        let _ = ordinals;
+    }
+
     /// Reserves space so that `lane` can have the segments in `reservation` in total, including its existing
     /// ones. Creating another lane's chunk in that space fails with [`StoreError::Full`]. Replaces the lane's
     /// previous reservation. With `force`, succeeds even if the space is not available now.

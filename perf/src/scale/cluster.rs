@@ -33,9 +33,16 @@ fn usage(group: &Group, bytes: u64) -> GroupUsage {
         Some(code) => (bytes / 100, (bytes - bytes / 100) / u64::from(code.data())),
         None => (bytes, 0),
     };
-    let copysets = group.layout.copysets.len();
-    let further_copyset_bytes = vec![bytes / copysets as u64; copysets - 1];
-    GroupUsage { bytes, shard_bytes, further_copyset_bytes, ..GroupUsage::default() }
+    let further = |layout: &ashlar_state::Layout, bytes: u64| {
+        (1..layout.copysets.len()).map(|_| bytes / layout.copysets.len() as u64).collect()
+    };
+    GroupUsage {
+        bytes,
+        shard_bytes,
+        further_copyset_bytes: further(&group.layout, bytes),
+        further_shard_bytes: further(&group.shard_layout, shard_bytes),
+        ..GroupUsage::default()
+    }
 }
 
 impl Cluster {
@@ -144,15 +151,19 @@ impl Cluster {
     fn finish_moves(&mut self) {
         let state = self.state.clone();
         for (name, group) in state.catalog().moving_groups() {
-            let (stores, indexes) = (group.layout.mask_of(Store::is_leaving), group.draining_shard_indexes());
-            if stores != 0 {
-                let layout_version = group.layout.version;
-                let report =
-                    NodeReport::VacateStores { group: name.clone(), layout_version, stores, lanes: u32::MAX };
-                self.submit(group.owner, Action::Report(report));
-            }
-            if indexes != 0 {
-                self.submit(group.owner, Action::ReleaseShards { group: name.clone(), indexes });
+            for kind in group.store_kinds() {
+                let (stores, layout_version) =
+                    (group.layout_of(kind).mask_of(Store::is_leaving), group.layout.version);
+                if stores != 0 {
+                    let report = NodeReport::VacateStores {
+                        group: name.clone(),
+                        kind,
+                        layout_version,
+                        stores,
+                        lanes: u32::MAX,
+                    };
+                    self.submit(group.owner, Action::Report(report));
+                }
             }
         }
         self.finish_intents();

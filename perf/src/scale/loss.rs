@@ -56,7 +56,7 @@ const CASES: [Case; 10] = [
 /// A set of nodes, with one bit for each id.
 type Nodes = u128;
 
-/// A copyset or the homes of the shards of a group, with the number of these nodes whose failure loses data.
+/// The nodes of a copyset, with the number of these nodes whose failure loses data.
 type Exposure = (Nodes, u32);
 
 /// Writes the table for 10 and 100 nodes to `out`, in Markdown.
@@ -115,12 +115,11 @@ fn set_of(nodes: impl IntoIterator<Item = NodeId>) -> Nodes {
 }
 
 fn exposures(group: &Group) -> impl Iterator<Item = Exposure> {
-    let copysets = (0..group.layout.copysets.len()).map(|at| set_of(group.layout.copyset_nodes(at)));
-    let shards = group
-        .policy
-        .erasure_code
-        .map(|code| (set_of(group.shard_nodes.iter().copied()), u32::from(code.parity()) + 1));
-    copysets.map(|nodes| (nodes, nodes.count_ones())).chain(shards)
+    group.store_kinds().flat_map(move |kind| {
+        let layout = group.layout_of(kind);
+        let fatal_count = u32::from(group.copyset_size(kind) - group.stores_needed_for_reads(kind)) + 1;
+        (0..layout.copysets.len()).map(move |at| (set_of(layout.copyset_nodes(at)), fatal_count))
+    })
 }
 
 /// Returns all sets that consist of `set` and `count` further nodes out of `candidates`.

@@ -48,12 +48,12 @@ fn a_seventh_node_takes_over_and_the_group_converts() {
     let group = |bed: &Testbed| bed.api().client.group("v0").unwrap();
     bed.start_load(&["a"]);
     bed.join("g", ALL_ROLES, 2048);
-    let mut homes = group(&bed).shard_nodes;
-    homes.retain(|name| name != "a" && name != "g");
-    bed.kill(&homes[0]);
-    bed.wait_until_settled("the shards are rebuilt", |bed| !group(bed).shard_nodes.contains(&homes[0]));
+    let mut nodes = group(&bed).shard_nodes;
+    nodes.retain(|name| name != "a" && name != "g");
+    bed.kill(&nodes[0]);
+    bed.wait_until_settled("the shards are rebuilt", |bed| !group(bed).shard_nodes.contains(&nodes[0]));
     assert!(group(&bed).shard_nodes.contains(&"g".to_owned()));
-    let stopped = [&homes[1], &homes[2]].map(|name| (name, bed.stop(name)));
+    let stopped = [&nodes[1], &nodes[2]].map(|name| (name, bed.stop(name)));
     bed.verify_data();
     stopped.into_iter().for_each(|(name, dir)| bed.restart(name, dir));
     for policy in ["--ec 2+1", "--replicas 3"] {

@@ -12,7 +12,7 @@ use ashlar_api::{
 };
 use ashlar_state::{
     Action, ApiErrorKind, FailureDomain, Group, MoveCause, Name, Node, NodeId, OperationKind,
-    PlannerSettings, Reason, Scenario, State, Store, StoreRole,
+    PlannerSettings, Reason, Scenario, State, Store, StoreKind, StoreRole,
 };
 
 /// The rate of a node that estimates assume without a limit, in bytes per second.
@@ -44,10 +44,11 @@ fn replica_view(state: &State, live: &Live) -> Option<RebuildView> {
     for (_, group) in state.catalog().moving_groups() {
         groups.insert(group.id);
         left_bytes += bytes_left(live, group);
-        let replicas = group.layout.moves.iter().map(|it| it.cause);
-        let moved_disks = group.layout.stores.iter().flat_map(|it| &it.other_nodes).map(|_| MoveCause::Drain);
-        for cause in replicas.chain(moved_disks).chain(group.draining_shards.iter().map(|it| it.cause)) {
-            causes.extend((!causes.contains(&cause)).then_some(cause));
+        for layout in group.layouts() {
+            let moved_disks = layout.stores.iter().flat_map(|it| &it.other_nodes).map(|_| MoveCause::Drain);
+            for cause in layout.moves.iter().map(|it| it.cause).chain(moved_disks) {
+                causes.extend((!causes.contains(&cause)).then_some(cause));
+            }
         }
     }
     let elapsed_ms = leader.and_then(|leader| leader.elapsed_ms);
@@ -200,16 +201,17 @@ pub fn explanation_view(
     let redundancy = Redundancy::of(state, live, group);
     let replicas = replica_views(state, cluster, group, &redundancy);
     let mut reasons = placement_reasons(state, name, group);
-    if group.spans_nodes() {
-        reasons.extend(copyset_reason(state, group));
-        reasons.extend(group.nodes().filter_map(|node| node_reason(state, live, group, node)));
+    reasons.extend(group.store_kinds().filter_map(|kind| copyset_reason(state, group, kind)));
+    reasons.extend(group.nodes().filter_map(|node| node_reason(state, live, group, node)));
+    // The devices of a single node are not known here.
+    if !group.is_only_on(group.owner) {
         reasons.push(format!(
             "{} of {} replicas are complete and reachable; writes need {}",
             redundancy.current_count(None),
             group.policy.replicas,
             group.policy.min_replicas
         ));
-        reasons.extend(shard_reasons(state, group, redundancy.current_shards().count()));
+        reasons.extend(shard_reasons(state, group, redundancy.current_shard_count()));
     }
     if let Some(bytes) = live.storage.degraded.get(&group.id).filter(|bytes| **bytes > 0) {
         reasons.push(format!("{} MiB of its data lack a replica", bytes.div_ceil(1 << 20)));
@@ -264,18 +266,17 @@ fn replica_views(
     views.collect()
 }
 
-/// Names the copysets of a group that has several.
-fn copyset_reason(state: &State, group: &Group) -> Option<String> {
+/// Names the copysets of one `kind`, if the group has several.
+fn copyset_reason(state: &State, group: &Group, kind: StoreKind) -> Option<String> {
+    let layout = group.layout_of(kind);
     let names = |position| {
-        let nodes = group.layout.copyset_nodes(position).map(|node| state.membership().node_name(node));
+        let nodes = layout.copyset_nodes(position).map(|node| state.membership().node_name(node));
         format!("({})", nodes.collect::<Vec<_>>().join(", "))
     };
-    let copysets: Vec<_> = (0..group.layout.copysets.len()).map(names).collect();
+    let copysets: Vec<_> = (0..layout.copysets.len()).map(names).collect();
+    let unit = if kind == StoreKind::Replicas { "part of its data" } else { "stripe" };
     (copysets.len() > 1).then(|| {
-        format!(
-            "it has outgrown its nodes, and keeps each part of its data on one of {}",
-            copysets.join(", ")
-        )
+        format!("it has outgrown its nodes, and keeps each {unit} on one of {}", copysets.join(", "))
     })
 }
 
@@ -283,7 +284,7 @@ fn copyset_reason(state: &State, group: &Group) -> Option<String> {
 fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
     let (owner, replicas, domain) =
         (state.membership().node_name(group.owner), group.policy.replicas, &group.failure_domain);
-    if !group.spans_nodes() {
+    if domain.is_device() {
         let storage = match state.catalog().has_log_volume(name) {
             true => "its failure domain is device",
             false => "its volumes are not log-structured",
@@ -310,19 +311,23 @@ fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
 
 /// Explains where the shards of a group are, and which of them move.
 fn shard_reasons(state: &State, group: &Group, intact: usize) -> Vec<String> {
+    let (layout, node_name) = (&group.shard_layout, |node| state.membership().node_name(node));
     let placement = group.policy.erasure_code.map(|code| {
-        let nodes: Vec<_> =
-            group.shard_nodes.iter().map(|node| state.membership().node_name(*node)).collect();
+        let nodes: Vec<_> = layout.regular().map(|store| node_name(store.node)).collect();
         let (nodes, needed) = (nodes.join(", "), code.data());
         format!(
             "its {code} stripes are on nodes {nodes}; {intact} shards are complete and reachable; \
              reads need {needed}"
         )
     });
-    let moves = group.draining_shards.iter().map(|shard| {
-        let (index, from, cause) =
-            (shard.index, state.membership().node_name(shard.node), cause_text(shard.cause));
-        format!("shard {index} leaves node {from}, because {cause}")
+    let moves = layout.moves.iter().filter_map(|moving| {
+        let (from, cause) = (node_name(layout.store(moving.from)?.node), cause_text(moving.cause));
+        Some(match moving.to.and_then(|to| layout.store(to)) {
+            Some(to) => {
+                format!("shards move from node {from} to node {}, because {cause}", node_name(to.node))
+            }
+            None => format!("node {from} gives up its shards, because {cause}"),
+        })
     });
     placement.into_iter().chain(moves).collect()
 }
@@ -365,7 +370,7 @@ fn node_reason(state: &State, live: &Live, group: &Group, node: NodeId) -> Optio
     } else if is_down {
         Some(format!("node {name} is down. {}", outlook(state, live, node).unwrap_or_default()))
     } else if record.draining {
-        Some(format!("node {name} is being drained, so its replica will move"))
+        Some(format!("node {name} is being drained, so its data will move"))
     } else {
         record.maintenance_until_ms.map(|_| format!("node {name} is in maintenance, and may be stopped"))
     }

@@ -243,7 +243,7 @@ impl<E: Env> ControlPlane<E> {
 
 /// Checks that `node` has no data. The error is [`ErrorCode::NodeNotDrained`] if a drain would change that.
 fn check_is_empty(state: &State, node: NodeId) -> Result<(), Reason> {
-    if let Some((name, _)) = state.catalog().groups_of(node).find(|(_, group)| !group.spans_nodes()) {
+    if let Some((name, _)) = state.immovable_groups(node).next() {
         return Err(Reason::new(
             ApiErrorKind::Conflict,
             format!("no other node has the data of group {name}"),

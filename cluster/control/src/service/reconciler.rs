@@ -311,10 +311,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         // These must remain possible for a group that this node cannot open.
         let is_remedy = matches!(
             intent.action,
-            Action::MoveGroup { .. }
-                | Action::ReplaceStore { .. }
-                | Action::ReplaceShard { .. }
-                | Action::SetGroupPolicy { .. }
+            Action::MoveGroup { .. } | Action::ReplaceStore { .. } | Action::SetGroupPolicy { .. }
         );
         let has_lanes = intent.group.as_ref().is_some_and(|name| self.state.catalog().has_log_volume(name));
         let needs_lanes = has_lanes && intent.action.needs_data_plane() && !is_remedy;

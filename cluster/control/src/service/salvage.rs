@@ -96,7 +96,7 @@ fn reachable_stores(state: &State, live: &Live, group: &Group) -> u64 {
 
 fn stale_effects(state: &State, live: &Live, group: &Group, replicas: u64) -> Vec<String> {
     let (mut used, mut absent) = (Vec::new(), Vec::new());
-    let nodes: BTreeSet<_> = group.store_nodes().collect();
+    let nodes: BTreeSet<_> = group.layout.nodes().collect();
     for node in nodes {
         let name = state.membership().node_name(node);
         if state.membership().incarnation_of(node).is_none() || group.layout.stores_on(node) & replicas == 0 {

@@ -3,7 +3,7 @@
 use super::health::group_findings;
 use super::{Live, SnapshotSpace};
 use ashlar_api::{DeviceView, GroupView, Health, OperationView, SnapshotView, SnapshotVolumeView};
-use ashlar_state::{Device, Group, Name, Operation, OperationKind, Snapshot, State, Volume};
+use ashlar_state::{Device, Group, Layout, Name, Operation, OperationKind, Snapshot, State, Volume};
 
 /// Returns the view of one device.
 pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
@@ -34,14 +34,13 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         state.catalog().volumes_of(name).filter(|it| state.catalog().is_listed(it)).collect();
     let clones = state.catalog().volumes_of(name).flat_map(|base| state.catalog().children_of(base.id));
     let (layout, node_name) = (&group.layout, |node| state.membership().node_name(node));
-    let mut draining_nodes: Vec<_> = layout
-        .stores
-        .iter()
-        .flat_map(|it| it.nodes().skip(usize::from(!it.is_leaving())))
-        .map(node_name)
-        .collect();
-    draining_nodes.sort_unstable();
-    draining_nodes.dedup();
+    let leaving_nodes = |layout: &Layout| {
+        let nodes = layout.stores.iter().flat_map(|it| it.nodes().skip(usize::from(!it.is_leaving())));
+        Vec::from_iter(nodes.map(node_name).collect::<std::collections::BTreeSet<_>>())
+    };
+    let further_copysets = |layout: &Layout| -> Vec<Vec<String>> {
+        (1..layout.copysets.len()).map(|at| layout.copyset_nodes(at).map(node_name).collect()).collect()
+    };
     let findings = group_findings(state, live, name, group);
     GroupView {
         name: name.to_string(),
@@ -53,17 +52,12 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         min_replicas: group.policy.min_replicas,
         failure_domain: group.failure_domain.to_string(),
         replica_nodes: group.replica_nodes().map(node_name).collect(),
-        further_copysets: (1..layout.copysets.len())
-            .map(|at| layout.copyset_nodes(at).map(node_name).collect())
-            .collect(),
-        draining_nodes,
+        further_copysets: further_copysets(layout),
+        draining_nodes: leaving_nodes(layout),
         spare_nodes: layout.spares().map(|store| node_name(store.node)).collect(),
-        shard_nodes: group.shard_nodes.iter().map(|node| state.membership().node_name(*node)).collect(),
-        draining_shard_nodes: group
-            .draining_shards
-            .iter()
-            .map(|it| state.membership().node_name(it.node))
-            .collect(),
+        shard_nodes: group.shard_layout.copyset_nodes(0).map(node_name).collect(),
+        further_shard_copysets: further_copysets(&group.shard_layout),
+        draining_shard_nodes: leaving_nodes(&group.shard_layout),
         outdated_stripes: live.storage.outdated_stripes.get(&group.id).copied().unwrap_or(0),
         pinned: group.pinned.map(|node| state.membership().node_name(node)),
         lanes: group.policy.lanes,

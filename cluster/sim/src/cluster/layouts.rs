@@ -63,7 +63,7 @@ async fn await_rest(script: &Script) {
 /// Checks that the group survives the loss of one failure domain, and that no other node has kept a chunk.
 async fn check_redundancy(script: &mut Script) {
     let (group, owner) = (script.group(), script.owner());
-    if group.spans_nodes() {
+    if group.can_fail_over() {
         owner.crash(Crash::Power);
         script.audit().await;
         owner.start();

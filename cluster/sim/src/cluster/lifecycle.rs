@@ -143,8 +143,8 @@ pub fn conversion(test: &str, seed: u64) -> Measured {
         let plan = GroupPlan { replicas: 1, min_replicas: 1, ..SMALL_GROUP };
         let mut tenant = Tenant::new(operator, Rc::clone(&bed.clients), "local", plan, Tolerance::default());
         let volume = bed.in_time("creating a group on one node", tenant.set_up()).await;
-        let spans_nodes = || bed.group(tenant.name()).is_some_and(|group| group.spans_nodes());
-        script.ensure("command", !spans_nodes(), "the group spans nodes").await;
+        let is_spread = bed.group(tenant.name()).is_some_and(|group| !group.failure_domain.is_device());
+        script.ensure("command", !is_spread, "the group spans nodes").await;
         let probes = Probes::new(bed, &tenant, &volume, &others).await;
         let convert = async {
             script.submit(set_replicas(tenant.name(), 3, 2)).await;

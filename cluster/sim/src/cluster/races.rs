@@ -369,8 +369,7 @@ pub fn restart_on_lagging_state(test: &str, seed: u64, planted: Planted) -> Resu
         bed.in_time("writing", tenant.probe()).await;
         let _disruption = bed.disrupt();
         let id = bed.group(tenant.name()).expect("the group exists").id;
-        let lane_epoch = || owner.state().map(|state| state.lanes().writer(id, 0).epoch);
-        let epoch_before = lane_epoch();
+        let log_replicas = || Some(owner.state()?.lanes().record(id, 0)?.runs.last()?.replicas.count_ones());
         lagging.hang_control_store();
         // The node receives its replica, and does not store the change.
         let raise = set_replicas(tenant.name(), 2, 1);
@@ -382,7 +381,7 @@ pub fn restart_on_lagging_state(test: &str, seed: u64, planted: Planted) -> Resu
         .await;
         // The lane fills the replica by itself, or a later poll of its node starts a rebuild.
         let filled = async {
-            bed.wait_until(|| lane_epoch() > epoch_before).await;
+            bed.wait_until(|| log_replicas() == Some(2)).await;
             loop {
                 let live = owner.call(async |control| control.live(&control.state(), Scope::All).await);
                 let storage = live.await.expect("the owner is up").storage;

@@ -38,11 +38,23 @@ pub(super) fn spares(script: &Script) -> Vec<Rc<Machine>> {
 /// Adds a copyset that differs from the first one in having `node` in place of `instead_of`.
 pub(super) async fn add_copyset(script: &Script, instead_of: NodeId, node: NodeId) {
     let nodes = script.group().replica_nodes().map(|it| if it == instead_of { node } else { it }).collect();
-    script.submit(Action::AddCopyset { group: script.tenant.name().clone(), nodes }).await;
+    script
+        .submit(Action::AddCopyset {
+            kind: ashlar_state::StoreKind::Replicas,
+            group: script.tenant.name().clone(),
+            nodes,
+        })
+        .await;
 }
 
 fn replacement(script: &Script, from: NodeId, to: &Machine, cause: MoveCause) -> Action {
-    Action::ReplaceStore { group: script.tenant.name().clone(), from, to: node_of(to), cause }
+    Action::ReplaceStore {
+        kind: ashlar_state::StoreKind::Replicas,
+        group: script.tenant.name().clone(),
+        from,
+        to: node_of(to),
+        cause,
+    }
 }
 
 /// Waits until the stores that are leaving have been removed from the group.
@@ -196,7 +208,7 @@ pub fn wide_group(test: &str, seed: u64) -> Measured {
             let (state, node) = (bed.state().expect("the owner is up"), script.id_of(machine));
             let group = script.group();
             if group.layout.regular_store(node).is_some() {
-                state.catalog().share_bytes(&group, node)
+                state.catalog().share_bytes(&group, ashlar_state::StoreKind::Replicas, node)
             } else {
                 0
             }

@@ -374,7 +374,7 @@ impl DiskAdmin {
                 state
                     .catalog()
                     .group_by_id(id)
-                    .is_some_and(|(_, it)| it.owner == state.local_node() || it.spans_nodes())
+                    .is_some_and(|(_, it)| it.owner == state.local_node() || !it.failure_domain.is_device())
             };
             if let Some(group) = groups.iter().find(|it| is_local(it.group) && !it.corruptions.is_empty()) {
                 self.env.fail("integrity", format!("{group:?}"));

@@ -27,5 +27,5 @@ fn erasure_heals_during_a_narrowing_conversion() {
 
 #[test]
 fn erasure_keeps_the_shard_of_a_node_that_returns_without_a_disk() {
-    run_cases("erasure_keeps_the_shard", &[Case::ShardHomeWithoutDisk]);
+    run_cases("erasure_keeps_the_shard", &[Case::ShardNodeWithoutDisk]);
 }

@@ -70,7 +70,7 @@ impl Catalog {
             let strength = |group: &&Group| {
                 (
                     matches!(group.failure_domain, FailureDomain::Label(_)),
-                    group.spans_nodes(),
+                    group.failure_domain.implies(&FailureDomain::Node),
                     redundancy(&group.policy),
                 )
             };
@@ -78,7 +78,7 @@ impl Catalog {
             match (self.block_store(domain), participants().max_by_key(strength)) {
                 (None, Some(model)) => {
                     let new = self.new_block_store(domain, new_id(), model, compression);
-                    Some((Action::CreateVolume(new), (!model.spans_nodes()).then_some(model.owner)))
+                    Some((Action::CreateVolume(new), model.failure_domain.is_device().then_some(model.owner)))
                 }
                 (Some((name, _)), None) if lists_all_groups => {
                     Some((Action::DeleteVolume { volume: self.block_store_volume(name)?.name.clone() }, None))
@@ -226,7 +226,7 @@ fn strengthen<'a>(
     let (_, replicas) = needed;
     // Two labels cannot both be honoured, and the present one stays.
     let has_label = matches!(store.failure_domain, FailureDomain::Label(_));
-    let widens = model.spans_nodes() && !has_label && store.failure_domain != model.failure_domain;
+    let widens = !has_label && !store.failure_domain.implies(&model.failure_domain);
     let grows = needed > redundancy(&store.policy);
     // The default minimum of a new replica count avoids single copies. Otherwise only a higher minimum does.
     let is_default = grows || store.policy.avoids_single_copy;

@@ -103,8 +103,7 @@ impl Catalog {
             epoch: FIRST_EPOCH,
             failure_domain: FailureDomain::Device,
             layout: crate::Layout::default(),
-            shard_nodes: Vec::new(),
-            draining_shards: Vec::new(),
+            shard_layout: Default::default(),
 
             pinned: None,
             follows: None,

@@ -10,8 +10,8 @@ use crate::model::cluster::project::record_bytes;
 use crate::model::layout::usage::saturate;
 use crate::model::storage::device::disk_key;
 use crate::{
-    Backing, DedupRole, Group, GroupId, Map, Name, NodeId, ProjectName, ProjectUsage, Volume, VolumeId,
-    VolumeName,
+    Backing, DedupRole, Group, GroupId, Map, Name, NodeId, ProjectName, ProjectUsage, StoreKind, Volume,
+    VolumeId, VolumeName,
 };
 
 /// Totals over the volumes and groups that a node owns.
@@ -89,8 +89,8 @@ pub(super) struct Index {
     pub moving_groups: Set<Name>,
     /// The groups whose owner is not the preferred one.
     pub displaced_groups: Set<Name>,
-    /// The groups that span nodes and have reported data, by their bytes per copyset, the highest first.
-    pub by_density: Set<(std::cmp::Reverse<u64>, GroupId)>,
+    /// The layouts with reported data, by their bytes per copyset, the highest first.
+    pub by_density: Set<(std::cmp::Reverse<u64>, GroupId, StoreKind)>,
     /// The participant groups of each dedup domain.
     pub dedup_participants: MultiMap<Name, Name>,
     /// The block store of each dedup domain.
@@ -140,11 +140,9 @@ impl Index {
             self.thick_bytes.update(group.id, |total| count(total, size_bytes, present));
             self.load(group, true);
         }
-        let (nodes, bytes) = match group.policy.erasure_code {
-            Some(code) => (group.shard_nodes.clone(), size_bytes / u128::from(code.data())),
-            None => (group.replica_nodes().collect(), size_bytes),
-        };
-        for node in nodes {
+        let kind = if group.policy.erasure_code.is_some() { StoreKind::Shards } else { StoreKind::Replicas };
+        let bytes = size_bytes / u128::from(group.stores_needed_for_reads(kind));
+        for node in group.layout_of(kind).copyset_nodes(0) {
             self.rerank(node, |it| it.stored_bytes.update(node, |total| count(total, bytes, present)));
         }
         let had_any = self.log_volume_counts.contains_key(&group.id);
@@ -243,6 +241,12 @@ impl Index {
         if group.is_moving() {
             self.moving_groups.set(name.clone(), present);
         }
+        for kind in group.store_kinds() {
+            let bytes = group.data_bytes(kind) / group.layout_of(kind).copysets.len().max(1) as u64;
+            if bytes > 0 {
+                self.by_density.set((std::cmp::Reverse(bytes), group.id, kind), present);
+            }
+        }
         self.owned_details(name, group, present);
     }
 
@@ -250,36 +254,36 @@ impl Index {
         if group.schedule.is_some() {
             self.scheduled_groups.set(group.owner, name.clone(), present);
         }
-        if group.spans_nodes() && group.usage.bytes > 0 {
-            let bytes = group.usage.bytes / group.layout.copysets.len().max(1) as u64;
-            self.by_density.set((std::cmp::Reverse(bytes), group.id), present);
-        }
         if group.preferred_owner().is_some_and(|node| node != group.owner) {
             self.displaced_groups.set(name.clone(), present);
         }
         self.usage.update(group.owner, |total| count(&mut total.snapshots, group.snapshots.len(), present));
     }
 
-    /// Returns the space that one replica of `group` needs, in bytes.
-    pub fn replica_bytes(&self, group: &Group) -> u64 {
-        group.usage.bytes.max(saturate(self.thick_bytes.get(&group.id).copied().unwrap_or(0)))
+    /// Returns the space that one replica of `group` needs, or one shard of each of its stripes, in bytes.
+    pub fn part_bytes(&self, group: &Group, kind: StoreKind) -> u64 {
+        match kind {
+            StoreKind::Replicas => {
+                group.usage.bytes.max(saturate(self.thick_bytes.get(&group.id).copied().unwrap_or(0)))
+            }
+            StoreKind::Shards => group.usage.shard_bytes,
+        }
     }
 
     fn load(&mut self, group: &Group, present: bool) {
-        let (replica_bytes, shard_bytes) = (self.replica_bytes(group), u128::from(group.usage.shard_bytes));
-        for node in &group.shard_nodes {
-            self.loads.update(*node, |load| count(&mut load.bytes, shard_bytes, present));
-        }
-        let layout = &group.layout;
-        for position in 0..layout.copysets.len() {
-            let bytes = u128::from(group.copyset_bytes(replica_bytes, position));
-            for node in layout.copyset_nodes(position).filter(|_| bytes > 0) {
-                self.loads.update(node, |load| count(&mut load.bytes, bytes, present));
+        for kind in group.store_kinds() {
+            let (layout, total_bytes) = (group.layout_of(kind), self.part_bytes(group, kind));
+            for position in 0..layout.copysets.len() {
+                let bytes = u128::from(group.copyset_bytes(kind, total_bytes, position));
+                for node in layout.copyset_nodes(position).filter(|_| bytes > 0) {
+                    self.loads.update(node, |load| count(&mut load.bytes, bytes, present));
+                }
             }
-        }
-        let replicas = layout.moves.iter().filter_map(|it| Some((layout.store(it.from)?.node, it.bytes)));
-        for (node, bytes) in replicas.chain(group.draining_shards.iter().map(|it| (it.node, it.bytes))) {
-            self.loads.update(node, |load| count(&mut load.draining_bytes, bytes.into(), present));
+            for (node, bytes) in
+                layout.moves.iter().filter_map(|it| Some((layout.store(it.from)?.node, it.bytes)))
+            {
+                self.loads.update(node, |load| count(&mut load.draining_bytes, bytes.into(), present));
+            }
         }
     }
 

@@ -9,7 +9,7 @@ use crate::membership::Membership;
 use crate::model::qos::check_limits;
 use crate::model::storage::group::check_stripes;
 use crate::model::storage::volume::{check_backing, check_geometry};
-use crate::{Group, LANES_MAX, Layout, Name, REPLICAS_MAX, Snapshot, StoreRole};
+use crate::{Group, LANES_MAX, Layout, Name, REPLICAS_MAX, Snapshot};
 
 impl Catalog {
     /// Checks that the volumes are stored under their ids.
@@ -125,19 +125,19 @@ impl Catalog {
 
     /// Checks the invariants of the placement of a group.
     fn check_placement(&self, membership: &Membership, name: &Name, group: &Group) -> Result<(), String> {
-        let has_valid_replicas = || {
-            let mut regular = group.layout.stores.iter().filter(|store| store.role == StoreRole::Regular);
-            let is_placed = match group.spans_nodes() {
-                true => regular.all(|store| group.replicas_on(store.node) == 1),
-                false => group.layout.copysets.len() == 1 && regular.all(|store| store.node == group.owner),
-            };
-            group.layout.is_well_formed(group.policy.replicas)
-                && group.is_replica_node(group.owner)
-                && is_placed
+        let is_placed = |kind| {
+            let layout = group.layout_of(kind);
+            let is_allowed =
+                |node| group.admits(node) && layout.regular_count(node) <= group.stores_per_node(kind);
+            layout.regular().all(|store| is_allowed(store.node))
         };
         let is_valid = match group.has_lanes() {
-            true => has_valid_replicas() && group.has_valid_shard_nodes(),
-            false => group.nodes().next().is_none() && group.layout == Layout::default(),
+            true => {
+                group.has_well_formed_layouts()
+                    && group.is_replica_node(group.owner)
+                    && group.store_kinds().all(is_placed)
+            }
+            false => group.layouts() == [&Layout::default(); 2],
         };
         let has_storage_nodes =
             group.nodes().chain([group.owner]).all(|node| membership.is_storage_node(node));

@@ -154,9 +154,7 @@ impl Catalog {
             | Action::ProtectGroup { group, .. }
             | Action::Schedule { group, .. }
             | Action::RenameGroup { group, .. }
-            | Action::ReleaseShards { group, .. }
             | Action::ReplaceStore { group, .. }
-            | Action::ReplaceShard { group, .. }
             | Action::SetGroupLabels { group, .. }
             | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
             Action::Report(NodeReport::LoseVolume { volume, .. })

@@ -123,7 +123,7 @@ impl Catalog {
 
     /// Returns true if the group `name` gets its first volume, and has all replicas on the devices of one node.
     fn needs_devices(&self, name: &Name) -> bool {
-        !self.has_log_volume(name) && !self.groups.get(name).is_some_and(Group::spans_nodes)
+        !self.has_log_volume(name) && self.groups.get(name).is_none_or(|group| group.is_only_on(group.owner))
     }
 
     /// Checks that a new volume's group has, or can be created with, the requested lane count, and that the

@@ -7,7 +7,7 @@ use crate::devices::Devices;
 use crate::error::{conflict, ensure, unavailable};
 use crate::membership::Membership;
 use crate::model::event::Outcome;
-use crate::{ApiErrorKind, DrainingShard, ErrorCode, Event, Group, GroupId, Name, Node, NodeId, Reason};
+use crate::{ApiErrorKind, ErrorCode, Event, Group, GroupId, Name, Node, NodeId, Reason, StoreKind};
 
 impl Catalog {
     /// Returns the groups that have a replica or shards on `node`, ordered by name.
@@ -62,9 +62,10 @@ impl Catalog {
         self.index.moving_groups.iter().map(|name| (name, &self.groups[name]))
     }
 
-    /// Returns the groups that span nodes and have more than `bytes` of data per copyset, the one with the most first.
-    pub(crate) fn groups_denser_than(&self, bytes: u64) -> impl Iterator<Item = GroupId> {
-        self.index.by_density.iter().take_while(move |(density, _)| density.0 > bytes).map(|(_, id)| *id)
+    /// Returns the layouts that have more than `bytes` of data per copyset, the one with the most first.
+    pub(crate) fn layouts_denser_than(&self, bytes: u64) -> impl Iterator<Item = (GroupId, StoreKind)> {
+        let denser = self.index.by_density.iter().take_while(move |(density, ..)| density.0 > bytes);
+        denser.map(|(_, id, kind)| (*id, *kind))
     }
 
     /// Returns the names of the groups whose owner is not the preferred one.
@@ -89,8 +90,8 @@ impl Catalog {
         for (name, group) in self.stored_groups_of(node.node_id) {
             let keeps_sites = || group.site_masks(record) == membership.site_masks(group);
             group
-                .check_domains(record)
-                .and_then(|()| group.check_shard_domains(record))
+                .store_kinds()
+                .try_for_each(|kind| group.check_domains(kind, record))
                 .and_then(|()| ensure(keeps_sites(), || "its sites would change".into()))
                 .map_err(|rule| {
                     let cause = format!("group {name} would lose its failure domains: {rule}");
@@ -137,8 +138,10 @@ impl Catalog {
         if *field(&mut group) == node {
             return Ok(Vec::new());
         }
-        group.check_spans_nodes(name, membership.node_name(group.owner))?;
         if let Some(node) = node {
+            if !group.admits(node) {
+                return Err(group.admits_only(name, membership.node_name(group.owner)));
+            }
             membership.check_member(node)?;
             let record = &membership.nodes()[&node];
             if devices.capacity_bytes(node) == 0 {
@@ -174,12 +177,10 @@ impl Catalog {
         self.groups = self.groups.map_values(|it| Group {
             owner: one(it.owner),
             layout: it.layout.with_nodes(|node| Some(one(node))).expect("every node has a translation"),
-            shard_nodes: it.shard_nodes.iter().copied().map(one).collect(),
-            draining_shards: it
-                .draining_shards
-                .iter()
-                .map(|it| DrainingShard { node: one(it.node), ..*it })
-                .collect(),
+            shard_layout: it
+                .shard_layout
+                .with_nodes(|node| Some(one(node)))
+                .expect("every node has a translation"),
             pinned: it.pinned.map(one),
             follows: it.follows.map(one),
             ..it

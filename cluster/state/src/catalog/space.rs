@@ -2,7 +2,7 @@
 
 use super::Catalog;
 use super::index::Load;
-use crate::{Group, Name, NodeId, ProjectName, ProjectUsage, StoreMove, StoreRole, UsageReport};
+use crate::{Group, Name, NodeId, ProjectName, ProjectUsage, StoreKind, StoreMove, StoreRole, UsageReport};
 
 impl Catalog {
     /// Returns the totals of the groups of `project`, which need not exist.
@@ -20,26 +20,37 @@ impl Catalog {
         self.index.thick_bytes.contains_key(&group.id)
     }
 
-    /// Returns the space that one replica of `group` needs, in bytes.
-    pub(crate) fn replica_bytes(&self, group: &Group) -> u64 {
-        self.index.replica_bytes(group)
+    /// Returns the space that one replica of `group` needs, or one shard of each of its stripes, in bytes.
+    pub(crate) fn part_bytes(&self, group: &Group, kind: StoreKind) -> u64 {
+        self.index.part_bytes(group, kind)
     }
 
-    /// Returns the estimated size of the data of one replica of `group` on `node`, in bytes.
-    pub fn share_bytes(&self, group: &Group, node: NodeId) -> u64 {
-        group.share_bytes(self.replica_bytes(group), node)
+    /// Returns the part of [`Self::part_bytes`] that belongs on the copyset at `position`.
+    pub(crate) fn copyset_bytes(&self, group: &Group, kind: StoreKind, position: usize) -> u64 {
+        group.copyset_bytes(kind, self.part_bytes(group, kind), position)
+    }
+
+    /// Returns the estimated size of the data in one store of `group` on `node`, in bytes.
+    pub fn share_bytes(&self, group: &Group, kind: StoreKind, node: NodeId) -> u64 {
+        group.share_bytes(kind, self.part_bytes(group, kind), node)
     }
 
     /// Returns how many of the `stored_bytes` that `group` takes on `node` are garbage, according to the group's owner.
     pub fn reclaimable_bytes(&self, group: &Group, node: NodeId, stored_bytes: u64) -> u64 {
-        let stores = group.layout.mask_of(|store| store.node == node && store.role != StoreRole::Spare);
-        let replicas = u64::from(stores.count_ones());
-        let shards = u64::from(group.shard_indexes(node).count_ones());
-        let on_node = |replica_bytes: u64, shard_bytes: u64| {
-            replica_bytes.saturating_mul(replicas).saturating_add(shard_bytes.saturating_mul(shards))
+        let on_node = |bytes_of: &dyn Fn(StoreKind) -> u64| {
+            let of_kind = |kind| {
+                let stores = group
+                    .layout_of(kind)
+                    .mask_of(|store| store.node == node && store.role != StoreRole::Spare);
+                bytes_of(kind).saturating_mul(stores.count_ones().into())
+            };
+            group.store_kinds().map(of_kind).fold(0, u64::saturating_add)
         };
-        let reported_bytes = on_node(group.usage.reclaimable_bytes, group.usage.reclaimable_shard_bytes);
-        let needed_bytes = on_node(self.share_bytes(group, node), group.usage.shard_bytes);
+        let reported_bytes = on_node(&|kind| match kind {
+            StoreKind::Replicas => group.usage.reclaimable_bytes,
+            StoreKind::Shards => group.usage.reclaimable_shard_bytes,
+        });
+        let needed_bytes = on_node(&|kind| self.share_bytes(group, kind, node));
         // Garbage that compaction has freed since the report must not count twice.
         reported_bytes.min(stored_bytes.saturating_sub(needed_bytes))
     }
@@ -80,28 +91,34 @@ impl Catalog {
             (Some(measured), Some(known)) => Some(measured.min(known)),
             (measured, _) => measured,
         };
-        usage.further_copyset_bytes.resize(group.layout.copysets.len().saturating_sub(1), 0);
-        // A store that stays in another copyset is never removed, so only a report shows that its move has ended.
-        let has_ended = |it: &StoreMove| {
-            usage.rebuild_bytes == 0
-                && group.layout.store(it.from).is_some_and(|it| it.role == StoreRole::Regular)
-        };
-        let moves: Vec<_> = group.layout.moves.iter().copied().filter(|it| !has_ended(it)).collect();
-        if usage == group.usage && moves == group.layout.moves {
+        let moves = StoreKind::ALL.map(|kind| {
+            let layout = group.layout_of(kind);
+            usage.further_bytes_mut(kind).resize(layout.copysets.len().saturating_sub(1), 0);
+            // A store that stays in another copyset is never removed, so only a report shows that its move has ended.
+            let has_ended = |it: &StoreMove| {
+                usage.rebuild_bytes == 0
+                    && layout.store(it.from).is_some_and(|it| it.role == StoreRole::Regular)
+            };
+            layout.moves.iter().copied().filter(|it| !has_ended(it)).collect::<Vec<_>>()
+        });
+        if usage == group.usage && moves.each_ref() == group.layouts().map(|layout| &layout.moves) {
             return None;
         }
         let name = name.clone();
-        self.update_group(&name, |group| (group.usage, group.layout.moves) = (usage, moves));
+        self.update_group(&name, |group| {
+            (group.usage, [group.layout.moves, group.shard_layout.moves]) = (usage, moves)
+        });
         self.groups.get(&name)
     }
 
     /// Moves `bytes` of the estimated data of a group from its copyset at position `from` to that at position `to`. Only for
     /// the copy on which a forecast runs.
-    pub(crate) fn shift_usage(&mut self, name: &Name, from: usize, to: usize, bytes: u64) {
+    pub(crate) fn shift_usage(&mut self, name: &Name, kind: StoreKind, from: usize, to: usize, bytes: u64) {
         self.update_group(name, |group| {
-            let further = &mut group.usage.further_copyset_bytes;
+            let count = group.layout_of(kind).copysets.len();
+            let further = group.usage.further_bytes_mut(kind);
             // A group that was found on the devices has no estimates yet.
-            further.resize(group.layout.copysets.len() - 1, 0);
+            further.resize(count - 1, 0);
             from.checked_sub(1).into_iter().for_each(|at| further[at] -= bytes);
             to.checked_sub(1).into_iter().for_each(|at| further[at] += bytes);
         });

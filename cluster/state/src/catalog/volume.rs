@@ -12,7 +12,7 @@ use crate::model::storage::group::check_stripes;
 use crate::model::storage::volume::{BLOCK_SIZES_BYTES, check_backing, check_geometry};
 use crate::tombstones::Tombstones;
 use crate::{
-    Action, ApiErrorKind, Backing, Event, Group, NewVolume, NodeId, QosChange, RESERVATION_BYTES_MAX, Reason,
+    Action, ApiErrorKind, Backing, Event, NewVolume, NodeId, QosChange, RESERVATION_BYTES_MAX, Reason,
     Reservation, Target, VOLUMES_MAX, Volume, VolumeId, VolumeName, name_in_group, no_device,
 };
 
@@ -114,7 +114,7 @@ impl Catalog {
         new: &NewVolume,
     ) -> Result<(), Reason> {
         check_backing(&new.backing)?;
-        if !self.groups.get(&new.name.group()).is_some_and(Group::spans_nodes) {
+        if self.groups.get(&new.name.group()).is_none_or(|group| group.is_only_on(group.owner)) {
             self.check_backing_available(devices, node, &new.backing)?;
         }
         let Some(size_bytes) = new.size_bytes else {

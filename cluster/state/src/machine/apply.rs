@@ -356,10 +356,10 @@ impl State {
                     .catalog
                     .set_preference(&self.membership, &self.devices, group, *node, |it| &mut it.pinned),
             },
-            Action::ReplaceStore { group, from, to, cause } => self.replace_store(group, *from, *to, *cause),
-            Action::AddCopyset { group, nodes } => self.add_copyset(group, nodes),
-            Action::ReplaceShard { group, from, to, cause } => self.replace_shard(group, *from, *to, *cause),
-            Action::ReleaseShards { group, indexes } => self.release_shards(group, *indexes),
+            Action::ReplaceStore { group, kind, from, to, cause } => {
+                self.replace_store(group, *kind, *from, *to, *cause)
+            }
+            Action::AddCopyset { group, kind, nodes } => self.add_copyset(group, *kind, nodes),
 
             // Commands for targets and hosts.
             Action::CreateTarget(new) => self.exports.create_target(new, &self.target_prefix(), time_ms),
@@ -447,8 +447,8 @@ impl State {
             NodeReport::SetReservation { volume, generation, blob } => {
                 self.catalog.set_reservation(*volume, *generation, blob)
             }
-            NodeReport::VacateStores { group, layout_version, stores, lanes } => {
-                self.vacate_stores(group, *layout_version, *stores, *lanes)
+            NodeReport::VacateStores { group, kind, layout_version, stores, lanes } => {
+                self.vacate_stores(group, *kind, *layout_version, *stores, *lanes)
             }
             NodeReport::UpdateLane { group, update: LaneUpdate::AddSpare { node }, .. } => {
                 self.add_spare(*group, *node)

@@ -9,7 +9,7 @@ use crate::placer::new_group::Plan;
 use crate::placer::policy::PolicyChange;
 use crate::{
     Action, ApiErrorKind, Compression, ErasureCode, Event, FailureDomain, Group, GroupId, Layout, MoveCause,
-    Name, NewVolume, NodeId, Reason, StoreRole, Tombstone, VolumeId,
+    Name, NewVolume, NodeId, Reason, StoreKind, StoreRole, Tombstone, VolumeId,
 };
 
 impl State {
@@ -23,7 +23,7 @@ impl State {
             owner: replica_nodes[0],
             failure_domain,
             layout: Layout::on_nodes(&replica_nodes),
-            shard_nodes,
+            shard_layout: Layout::on_nodes(&shard_nodes),
             unwritten_lanes: (0..policy.lanes).filter(|_| is_lazy).collect(),
             revision: self.history.revise(),
             ..self.catalog.new_group(&self.tombstones, self.local_node(), first, policy)
@@ -88,7 +88,7 @@ impl State {
         Ok(events)
     }
 
-    /// Changes the policy of a group, in a new epoch if its nodes or replica counts change.
+    /// Changes the policy of a group. Its epoch continues, unless the new failure domain excludes its owner.
     pub(super) fn set_group_policy(
         &mut self,
         name: &Name,
@@ -109,13 +109,16 @@ impl State {
             domain,
         )? {
             None => return Ok(Vec::new()),
-            Some(PolicyChange::InPlace(policy)) => {
+            Some(PolicyChange::Compression(policy)) => {
                 self.catalog.set_policy(name, policy);
                 return Ok(vec![changed]);
             }
-            Some(PolicyChange::NewEpoch(after)) => *after,
+            Some(PolicyChange::Layout(after)) => *after,
         };
-        let mut events = self.commit_placement(name, after, is_intent)?;
+        let mut events = match after.owner == self.catalog.groups()[name].owner {
+            true => self.commit_layout(name, after),
+            false => self.commit_placement(name, after, is_intent)?,
+        };
         events.push(changed);
         Ok(events)
     }
@@ -140,22 +143,26 @@ impl State {
     pub(super) fn replace_store(
         &mut self,
         name: &Name,
+        kind: StoreKind,
         from: NodeId,
         to: NodeId,
         cause: MoveCause,
     ) -> Outcome {
         let group = self.catalog.changeable_group(&self.membership, name)?;
-        let after = self.placer().with_replacement(group, from, to, cause)?;
-        match group.needs_handover(from, to, cause) {
+        let after = self.placer().with_replacement(group, kind, from, to, cause)?;
+        match group.needs_handover(kind, from, to, cause) {
             true => self.commit_placement(name, after, true),
-            false => self.commit_layout(name, after),
+            false => Ok(self.commit_layout(name, after)),
         }
     }
 
-    pub(super) fn add_copyset(&mut self, name: &Name, nodes: &[NodeId]) -> Outcome {
-        let after =
-            self.placer().with_copyset(self.catalog.changeable_group(&self.membership, name)?, nodes)?;
-        self.commit_layout(name, after)
+    pub(super) fn add_copyset(&mut self, name: &Name, kind: StoreKind, nodes: &[NodeId]) -> Outcome {
+        let after = self.placer().with_copyset(
+            self.catalog.changeable_group(&self.membership, name)?,
+            kind,
+            nodes,
+        )?;
+        Ok(self.commit_layout(name, after))
     }
 
     /// Makes `node` a spare of the group of `lane`.
@@ -165,7 +172,7 @@ impl State {
         if group.layout.spares().any(|spare| spare.node == node) {
             return Ok(Vec::new());
         }
-        self.commit_layout(&name.clone(), self.placer().with_spare(group, node)?)
+        Ok(self.commit_layout(&name.clone(), self.placer().with_spare(group, node)?))
     }
 
     /// Applies [`NodeReport::VacateStores`](crate::NodeReport::VacateStores).
@@ -173,87 +180,57 @@ impl State {
     /// Suppose that the store on node B is leaving, and that the owner reports it as vacated. Before that report is applied,
     /// B becomes a spare, takes new chunks, and begins to leave again. B has then been leaving only since a later version than
     /// that of the report, and so stays.
-    pub(super) fn vacate_stores(&mut self, name: &Name, version: u64, stores: u64, lanes: u32) -> Outcome {
+    pub(super) fn vacate_stores(
+        &mut self,
+        name: &Name,
+        kind: StoreKind,
+        version: u64,
+        stores: u64,
+        lanes: u32,
+    ) -> Outcome {
         let group = self.catalog.changeable_group(&self.membership, name)?;
         let has_left = |role| matches!(role, StoreRole::Leaving { since } if since <= version);
-        let removed = stores & group.layout.mask_of(|store| has_left(store.role));
-        let idle = stores & group.layout.mask_of(|store| store.role == StoreRole::Spare);
+        let removed = stores & group.layout_of(kind).mask_of(|store| has_left(store.role));
+        let idle = stores & group.layout_of(kind).mask_of(|store| store.role == StoreRole::Spare);
         if removed | idle == 0 {
             return Ok(Vec::new());
         }
-        self.lanes.check_vacated(group, removed | idle, lanes)?;
-        let mut after = Group { layout: group.layout.next(), ..group.clone() };
-        after.layout.set_role(idle, StoreRole::Leaving { since: after.layout.version });
-        after.layout.remove_stores(removed);
+        // The log is never in the stores of shards.
+        let unlogged = if kind == StoreKind::Replicas { removed | idle } else { 0 };
+        self.lanes.check_vacated(group, unlogged, lanes)?;
+        let mut after = group.revised();
+        let layout = after.layout_mut(kind);
+        layout.set_role(idle, StoreRole::Leaving { since: layout.version });
+        layout.remove_stores(removed);
         after.settle_usage();
-        if after.layout.is_confined_to(after.owner)
-            && !group.layout.is_confined_to(group.owner)
-            && self.intents.has_any(name)
-        {
-            return Err(unavailable("a new epoch would fail its pending requests").hint("retry"));
-        }
-        let events = self.commit_layout(name, after)?;
+        let events = self.commit_layout(name, after);
         if removed != 0 {
             self.lanes.fence_creators(&self.catalog.groups()[name], lanes);
         }
         Ok(events)
     }
 
-    /// Gives the group `name` the layout of `after`. Its owner follows that change while it serves the group, and its pending
-    /// requests stay. Only a group that enters or leaves the confines of one node is opened again, with other timeouts.
-    fn commit_layout(&mut self, name: &Name, after: Group) -> Outcome {
+    /// Gives the group `name` the layouts and the policy of `after`. Its owner follows that change while it serves the group, and
+    /// its pending requests stay.
+    fn commit_layout(&mut self, name: &Name, after: Group) -> Vec<Event> {
         let before = &self.catalog.groups()[name];
         assert_eq!(before.owner, after.owner, "group {name} changes its owner within an epoch");
-        if before.layout.is_confined_to(before.owner) != after.layout.is_confined_to(after.owner) {
-            return self.commit_placement(name, after, false);
-        }
         let (id, mut events) = (after.id, self.order_deletions(&before.clone(), &after));
         let revision = self.history.revise();
         self.catalog.reindex_group(name, |group| *group = Group { revision, ..after });
         events.push(self.groups_reassigned(vec![id]));
-        Ok(events)
+        events
     }
 
-    /// Orders each node that has a store or a shard index in `before`, and not in `after`, to delete its chunks.
+    /// Orders each node that has a store in `before`, and not in `after`, to delete the chunks of that store.
     pub(super) fn order_deletions(&mut self, before: &Group, after: &Group) -> Vec<Event> {
-        let loses_store =
-            |node: &NodeId| before.layout.stores_on(*node) & !after.layout.stores_on(*node) != 0;
-        let loses_shards = |node: &NodeId| before.shard_indexes(*node) & !after.shard_indexes(*node) != 0;
-        let replicas =
-            before.store_nodes().filter(loses_store).map(|node| (node, Tombstone::of_replicas(after)));
-        let shards =
-            before.shard_holders().filter(loses_shards).map(|node| (node, Tombstone::of_shards(after)));
+        let of_kind = |kind| {
+            let (old, new) = (before.layout_of(kind), after.layout_of(kind));
+            let losers = old.nodes().filter(|node| old.stores_on(*node) & !new.stores_on(*node) != 0);
+            losers.map(move |node| (node, Tombstone::of_stores(after, kind)))
+        };
         let add = |(node, tombstone)| self.tombstones.add_unless_removed(&self.membership, node, tombstone);
-        replicas.chain(shards).filter_map(add).collect()
-    }
-
-    pub(super) fn replace_shard(
-        &mut self,
-        name: &Name,
-        from: NodeId,
-        to: NodeId,
-        cause: MoveCause,
-    ) -> Outcome {
-        let after = self.placer().with_shard_replacement(
-            self.catalog.changeable_group(&self.membership, name)?,
-            from,
-            to,
-            cause,
-        )?;
-        self.commit_placement(name, after, !cause.is_urgent())
-    }
-
-    /// Drops the draining nodes of the shards in the bit mask `indexes`. It is an intent, so the owner has verified
-    /// that they are not needed.
-    pub(super) fn release_shards(&mut self, name: &Name, indexes: u32) -> Outcome {
-        let mut after = self.catalog.changeable_group(&self.membership, name)?.clone();
-        if after.draining_shard_indexes() & indexes == 0 {
-            return Ok(Vec::new());
-        }
-        after.draining_shards.retain(|it| indexes >> it.index & 1 == 0);
-        after.usage.incomplete_shards &= !indexes;
-        after.settle_usage();
-        self.commit_placement(name, after, true)
+        before.store_kinds().flat_map(of_kind).filter_map(add).collect()
     }
 
     /// Starts an epoch in which the group `name` is `after`. `is_intent` is true if its owner has closed it.

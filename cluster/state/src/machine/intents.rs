@@ -99,15 +99,12 @@ impl State {
     /// An action that could invalidate an intent of its group waits behind it. Otherwise a restore, which
     /// cannot be undone, could be performed and then refused.
     pub(super) fn must_queue(&self, action: &Action) -> bool {
-        if let Action::ReplaceStore { group, from, to, cause } = action {
+        if let Action::ReplaceStore { group, kind, from, to, cause } = action {
             return self
                 .catalog
                 .groups()
                 .get(group)
-                .is_some_and(|group| group.needs_handover(*from, *to, *cause));
-        }
-        if let Action::ReplaceShard { cause, .. } = action {
-            return !cause.is_urgent();
+                .is_some_and(|group| group.needs_handover(*kind, *from, *to, *cause));
         }
         let may_invalidate = matches!(
             action,

@@ -277,10 +277,10 @@ impl State {
         let mut groups = Vec::new();
         for name in self.catalog.stored_groups_of(lost).map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             let group = &self.catalog.groups()[&name];
-            let replaced = self.placer().without_abandoned(group, lost);
-            let without_shards =
-                self.placer().without_abandoned_shards(replaced.as_ref().unwrap_or(group), lost);
-            let Some(after) = without_shards.or(replaced) else { continue };
+            let replace = |changed: Option<crate::Group>, kind| {
+                self.placer().without_abandoned(changed.as_ref().unwrap_or(group), kind, lost).or(changed)
+            };
+            let Some(after) = group.store_kinds().fold(None, replace) else { continue };
             let started = self.intents.next_of(after.owner).map(|intent| intent.id);
             events.extend(self.fail_group_intents(&name, started, "a replica of its group was replaced"));
             let Some(group) = self.catalog.groups().get(&name).cloned() else { continue };

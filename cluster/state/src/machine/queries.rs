@@ -307,6 +307,7 @@ impl State {
             .nodes()
             .get(&node)
             .is_some_and(|it| !it.removed && group.failure_domain.of(it).is_some())
+            && group.admits(node)
             && self.placer().node_load(node).capacity_bytes > 0
     }
 

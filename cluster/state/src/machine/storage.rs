@@ -41,7 +41,7 @@ impl State {
         Ok(vec![added])
     }
 
-    /// Gives a device of another node to the local one. The disk may have chunks of every store and shard index of its former
+    /// Gives a device of another node to the local one. The disk may have chunks of every store of its former
     /// node, so all these are now on the local node too. Takes linear time, and may fail halfway.
     fn move_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
         let device = self.devices.remove(new.id);
@@ -68,14 +68,6 @@ impl State {
             self.lanes.share_cuts(group, from, to, is_last);
             let mut after = group.with_moved_disk(from, to);
             if is_last {
-                let inherited = after.with_shard_heir(from, to);
-                // The shards of a group on one node follow its ownership, which may go to the node of an earlier disk.
-                let follows_owner = !group.spans_nodes() && group.owner == from;
-                if !follows_owner
-                    && inherited.check_shard_domains(|node| &self.membership.nodes()[&node]).is_ok()
-                {
-                    after = inherited;
-                }
                 after = self.placer().with_heirs(&after, from).unwrap_or(after);
             }
             events.extend(self.commit_placement(&name, after, false)?);
@@ -317,10 +309,12 @@ impl State {
                     *erasure_code,
                     failure_domain.as_ref(),
                 )?;
-                let (after, is_confined) = (redundancy(&policy), store.spans_nodes() && domain.is_device());
+                let after = redundancy(&policy);
+                let is_gathered = domain.is_device() && domain != store.failure_domain;
                 participants.any(|(_, participant)| {
                     after < redundancy(&store.policy).min(redundancy(&participant.policy))
-                        || (is_confined && (participant.spans_nodes() || participant.owner != store.owner))
+                        || (is_gathered
+                            && (participant.failure_domain != domain || participant.owner != store.owner))
                 })
             }
             _ => false,

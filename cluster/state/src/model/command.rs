@@ -610,38 +610,26 @@ pub enum Action {
     ReplaceStore {
         /// The group.
         group: Name,
+        /// Whether the store holds replicas or shards.
+        #[serde(default, skip_serializing_if = "crate::model::layout::usage::is_default")]
+        kind: crate::StoreKind,
         /// A node with a regular store. That store leaves the group, unless it is in a further copyset.
         from: NodeId,
         /// A node outside that copyset. It may be `from` itself if that node has given a disk away, and then gets new stores
         /// in place of those that have chunks on the disk.
         to: NodeId,
-        /// Why the data moves. With [`MoveCause::Locality`], `to` becomes the owner.
+        /// Why the data moves. With [`MoveCause::Locality`], the node that gets a replica becomes the owner.
         cause: MoveCause,
     },
     /// Give a group a further copyset, so that it can outgrow its nodes.
     AddCopyset {
         /// The group.
         group: Name,
-        /// One node for each replica. They may be in other copysets too.
+        /// Whether the copyset is for replicas or shards.
+        #[serde(default, skip_serializing_if = "crate::model::layout::usage::is_default")]
+        kind: crate::StoreKind,
+        /// One node for each replica, or for each shard. They may be in other copysets too.
         nodes: Vec<NodeId>,
-    },
-    /// Make another node the home of a shard index. The former home drains.
-    ReplaceShard {
-        /// The group.
-        group: Name,
-        /// The present home.
-        from: NodeId,
-        /// A node that stores no other shard index of the group.
-        to: NodeId,
-        /// Why it moves.
-        cause: MoveCause,
-    },
-    /// Drop draining nodes of shards, once the owner has verified that no stripe needs them.
-    ReleaseShards {
-        /// The group.
-        group: Name,
-        /// Bit mask of the shard indexes.
-        indexes: u32,
     },
     /// Declare the node on whose machine a host runs, so that the groups that it uses follow it there.
     LocateHost {

@@ -100,6 +100,9 @@ pub enum NodeReport {
     VacateStores {
         /// The group.
         group: Name,
+        /// Whether the stores hold replicas or shards.
+        #[serde(default, skip_serializing_if = "crate::model::layout::usage::is_default")]
+        kind: crate::StoreKind,
         /// The oldest [version](crate::Layout::version) of the layout that any of the `lanes` had.
         layout_version: u64,
         /// Bit mask of the stores.
@@ -136,7 +139,9 @@ impl NodeReport {
             Self::ReportUsage { .. } => "record the usage of the node".to_owned(),
             Self::SetPortals { .. } => "record the iSCSI listen addresses".to_owned(),
             Self::SetReservation { volume, .. } => format!("save the reservation state of volume {volume}"),
-            Self::VacateStores { group, .. } => format!("complete the move of a replica of group {group}"),
+            Self::VacateStores { group, kind, .. } => {
+                format!("complete the move of a {} of group {group}", kind.noun())
+            }
             Self::UpdateLane { group, .. } => {
                 format!("persist the recovery metadata of group {:016x}", group.0)
             }

@@ -6,6 +6,7 @@ use super::Placer;
 use crate::model::layout::usage::saturate;
 use crate::{
     ApiErrorKind, ErasureCode, FULL_PERCENT, FailureDomain, Group, NodeId, NodeLoad, Policy, Reason,
+    StoreKind,
 };
 
 /// The space figures of a group that only its owner knows.
@@ -75,38 +76,31 @@ impl Placer<'_> {
         domain: &FailureDomain,
         part_bytes: u64,
     ) -> Option<u64> {
-        let is_coded = policy.erasure_code.is_some();
         let mut rooms = BTreeMap::<&str, u64>::new();
         for (own, node) in self
             .devices
             .storage_nodes(self.membership)
             .filter_map(|node| Some((domain.of(node)?, node.node_id)))
         {
-            let (total, bytes) = (rooms.entry(own).or_default(), self.room_on(group, node));
-            // A replica may span nodes, but a shard index may not.
-            *total = if is_coded { bytes.max(*total) } else { bytes.saturating_add(*total) };
+            let total = rooms.entry(own).or_default();
+            *total = total.saturating_add(self.room_on(group, node));
         }
-        let per_domain = if is_coded { 1 } else { domain.replicas_per_domain(policy.replicas) };
-        let mut rooms: Vec<u64> = rooms.into_values().collect();
+        let kind = if policy.erasure_code.is_some() { StoreKind::Shards } else { StoreKind::Replicas };
+        let per_domain = domain.stores_per_domain(kind, policy.width());
         if rooms.len() * per_domain < policy.width().into() {
             return None;
         }
-        rooms.sort_unstable_by(|one, other| other.cmp(one));
-        if is_coded {
-            rooms.truncate(policy.width().into());
-        }
         let usable_bytes = part_bytes.saturating_mul(per_domain as u64);
-        Some(rooms.into_iter().map(|bytes| bytes.min(usable_bytes)).fold(0, u64::saturating_add))
+        Some(rooms.into_values().map(|bytes| bytes.min(usable_bytes)).fold(0, u64::saturating_add))
     }
 
     /// Returns the space that `group` may have on `node`, in bytes.
     fn room_on(&self, group: &Group, node: NodeId) -> u64 {
-        let (replica_bytes, shard_bytes) = (self.catalog.replica_bytes(group), group.usage.shard_bytes);
-        let homes = group.shard_nodes.iter().filter(|home| **home == node).count();
-        let own_bytes = saturate(
-            u128::from(group.share_bytes(replica_bytes, node)) * group.replicas_on(node) as u128
-                + u128::from(shard_bytes) * homes as u128,
-        );
+        let of_kind = |kind| {
+            u128::from(self.catalog.share_bytes(group, kind, node))
+                * group.layout_of(kind).regular_count(node) as u128
+        };
+        let own_bytes = saturate(group.store_kinds().map(of_kind).sum());
         room_bytes(self.node_load(node), own_bytes)
     }
 }

@@ -1,9 +1,9 @@
 //! The pools in which background work on a group needs space.
 
 use super::Placer;
-use crate::{Compression, FULL_PERCENT, Group, GroupId, MoveCause, NodeId, Store};
+use crate::{Compression, FULL_PERCENT, Group, GroupId, MoveCause, NodeId, Store, StoreKind};
 
-/// The space that background work needs for one replica or one shard index.
+/// The space that background work needs for one replica, or for one shard of each stripe.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SpaceDemand {
     /// The nodes that can provide the space between them.
@@ -27,7 +27,7 @@ impl Group {
             return Vec::new();
         }
         let new = self.usage.incomplete | self.layout.receiving_stores();
-        self.layout.stores_in(new).map(|store| self.replica_demand(store, 0)).collect()
+        self.layout.stores_in(new).map(|store| self.store_demand(StoreKind::Replicas, store, 0)).collect()
     }
 
     /// Returns the demands of a conversion between replicas and stripes: those for replicas, and those for shards. Returns
@@ -43,21 +43,19 @@ impl Group {
 
     /// Returns true if a replica or shard moves for another cause than a change of policy.
     fn has_other_move(&self) -> bool {
-        let mut causes =
-            self.layout.moves.iter().map(|it| it.cause).chain(self.draining_shards.iter().map(|it| it.cause));
-        causes.any(|cause| cause != MoveCause::Convert)
+        self.layouts().into_iter().flat_map(|layout| &layout.moves).any(|it| it.cause != MoveCause::Convert)
     }
 
-    /// Returns the demand of a replica on `store`. The stores that take its place in other copysets can meet it too.
-    fn replica_demand(&self, store: &Store, bytes: u64) -> SpaceDemand {
-        let layout = &self.layout;
+    /// Returns the demand of `store`. The stores that take its place in other copysets can meet it too.
+    fn store_demand(&self, kind: StoreKind, store: &Store, bytes: u64) -> SpaceDemand {
+        let layout = self.layout_of(kind);
         let own = layout.copyset_masks().find(|copyset| copyset >> store.number & 1 == 1).unwrap_or(0);
         let others = layout.copyset_masks().filter(|copyset| copyset >> store.number & 1 == 0);
         let stores =
             layout.stores_in(others.fold(0, |all, copyset| all | copyset & !own) | 1 << store.number);
         SpaceDemand {
             nodes: stores.map(|it| it.node).collect(),
-            devices: self.replicas_on(store.node) as u8,
+            devices: layout.regular_count(store.node) as u8,
             bytes,
         }
     }
@@ -66,12 +64,10 @@ impl Group {
         // Erasure-coded data only passes through the replicas.
         let (replica_bytes, shard_bytes) =
             self.policy.erasure_code.map_or((bytes, 0), |code| (0, bytes.div_ceil(code.data().into())));
-        let replicas = self.layout.copyset(0).map(move |store| self.replica_demand(store, replica_bytes));
-        replicas.chain(self.shard_nodes.iter().map(move |home| SpaceDemand {
-            nodes: vec![*home],
-            devices: self.shard_nodes.iter().filter(|node| *node == home).count() as u8,
-            bytes: shard_bytes,
-        }))
+        let of_kind = move |kind, bytes| {
+            self.layout_of(kind).copyset(0).map(move |store| self.store_demand(kind, store, bytes))
+        };
+        of_kind(StoreKind::Replicas, replica_bytes).chain(of_kind(StoreKind::Shards, shard_bytes))
     }
 }
 
@@ -80,14 +76,18 @@ impl Placer<'_> {
     pub fn space_demands(&self, id: GroupId, mut bytes: u64) -> Vec<SpaceDemand> {
         let Some((name, group)) = self.catalog.group_by_id(id) else { return Vec::new() };
         // The planner gives a group that outgrows its nodes a further copyset.
-        if bytes > 0 && group.spans_nodes() && group.policy.erasure_code.is_none() {
+        if bytes > 0 {
             let others = self.devices.storage_nodes(self.membership).filter(|node| {
-                !node.draining && self.is_working(node.node_id) && !group.is_placed_on(node.node_id)
+                group.admits(node.node_id)
+                    && !node.draining
+                    && self.is_working(node.node_id)
+                    && !group.is_placed_on(node.node_id)
             });
             let loads = others.map(|node| self.node_load(node.node_id));
             let rooms = loads.map(|load| load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes));
-            bytes =
-                bytes.saturating_sub(rooms.fold(0, u64::saturating_add) / u64::from(group.policy.replicas));
+            let part_bytes = rooms.fold(0, u64::saturating_add) / u64::from(group.policy.width());
+            let data_parts = group.policy.erasure_code.map_or(1, crate::ErasureCode::data);
+            bytes = bytes.saturating_sub(part_bytes.saturating_mul(data_parts.into()));
         }
         let of_store =
             self.catalog.block_store_of(name).into_iter().flat_map(|(_, store)| store.write_demands(0));

@@ -10,7 +10,6 @@ pub(crate) mod demand;
 pub(crate) mod new_group;
 pub(crate) mod policy;
 mod routing;
-mod shards;
 mod spares;
 mod stores;
 
@@ -22,7 +21,7 @@ use crate::master_keys::MasterKeys;
 use crate::membership::Membership;
 use crate::model::layout::usage::saturate;
 use crate::tombstones::Tombstones;
-use crate::{Group, NodeId, NodeLoad, Store, Tombstone};
+use crate::{Group, NodeId, NodeLoad, Store, StoreKind, Tombstone};
 
 /// A read-only view of the domains that placement depends on.
 #[derive(Clone, Copy)]
@@ -59,38 +58,43 @@ impl Placer<'_> {
         self.membership.is_leaving(node) || self.membership.reported_capacity(node).is_some_and(is_full)
     }
 
-    /// Returns the bit mask of the stores whose nodes are all up and have a working device.
-    pub fn working_stores(&self, group: &Group) -> u64 {
-        group.layout.mask_of(|store| store.nodes().all(|node| self.is_working(node)))
+    /// Returns the bit mask of the stores of one `kind` whose nodes are all up and have a working device.
+    pub fn working_stores(&self, group: &Group, kind: StoreKind) -> u64 {
+        group.layout_of(kind).mask_of(|store| store.nodes().all(|node| self.is_working(node)))
     }
 
-    /// Returns the bit mask of the stores that work and that, as far as the state knows, have all their data or get it from
-    /// stores that work.
-    pub fn complete_stores(&self, group: &Group) -> u64 {
-        let working = self.working_stores(group);
-        let has_sources = |number| group.layout.moves_to(number).all(|(it, _)| working >> it.from & 1 == 1);
-        working & !group.usage.incomplete & group.layout.mask_of(|store| has_sources(store.number))
+    /// Returns the bit mask of the stores of one `kind` that work and that, as far as the state knows, have all their data or
+    /// get it from stores that work.
+    pub fn complete_stores(&self, group: &Group, kind: StoreKind) -> u64 {
+        let (layout, working) = (group.layout_of(kind), self.working_stores(group, kind));
+        let has_sources = |number| layout.moves_to(number).all(|(it, _)| working >> it.from & 1 == 1);
+        working & !group.usage.incomplete_of(kind) & layout.mask_of(|store| has_sources(store.number))
     }
 
-    /// Returns the lowest number of [complete stores](Self::complete_stores) in any copyset of `group`.
+    /// Returns the lowest number of [complete stores](Self::complete_stores) in any copyset of one `kind`, or 0 without copysets.
+    pub(crate) fn complete_count(&self, group: &Group, kind: StoreKind) -> u8 {
+        let complete = self.complete_stores(group, kind);
+        group
+            .layout_of(kind)
+            .copyset_masks()
+            .map(|copyset| (copyset & complete).count_ones() as u8)
+            .min()
+            .unwrap_or(0)
+    }
+
+    /// Returns [`Self::complete_count`] of the replicas.
     pub(crate) fn complete_replicas(&self, group: &Group) -> u8 {
-        let complete = self.complete_stores(group);
-        group.layout.copyset_masks().map(|copyset| (copyset & complete).count_ones() as u8).min().unwrap_or(0)
+        self.complete_count(group, StoreKind::Replicas)
+    }
+
+    /// Returns the number of further stores that each copyset of one `kind` can lose, or `None` if one has lost too many already.
+    pub(crate) fn redundancy_left(&self, group: &Group, kind: StoreKind) -> Option<u8> {
+        self.complete_count(group, kind).checked_sub(group.stores_needed_for_reads(kind))
     }
 
     /// Returns the bit mask of the stores that are being rebuilt, so that an owner on their node would read remotely.
     pub(crate) fn lagging_stores(&self, group: &Group) -> u64 {
         self.lanes.stale_replicas(group) | group.layout.receiving_stores() | group.usage.incomplete
-    }
-
-    /// Returns the number of shard indexes of `group` that are complete as far as the state knows, and whose nodes
-    /// are all up and have a working device.
-    pub(crate) fn complete_shards(&self, group: &Group) -> u8 {
-        let is_complete = |(index, home): &(usize, &NodeId)| {
-            group.usage.incomplete_shards >> index & 1 == 0
-                && group.draining_shard_nodes(*index).chain([**home]).all(|node| self.is_working(node))
-        };
-        group.shard_nodes.iter().enumerate().filter(is_complete).count() as u8
     }
 
     /// Returns true if a node that is up cannot store `group` only until it has deleted its former replica.

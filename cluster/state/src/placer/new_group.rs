@@ -1,4 +1,4 @@
-//! The choice of replica nodes for a new group, or for a further replica.
+//! The choice of the nodes of a new group, or of a further store of a copyset.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +8,8 @@ use crate::model::security::data_key::KEY_HOLDERS_MIN;
 use crate::model::storage::erasure::requested_replicas;
 use crate::model::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
 use crate::{
-    Action, ApiErrorKind, FailureDomain, Group, LANES_MAX, Layout, NewVolume, NodeId, Placement, Policy,
-    Reason, Tombstone,
+    Action, ApiErrorKind, ErasureCode, FailureDomain, Group, LANES_MAX, Layout, NewVolume, NodeId, Placement,
+    Policy, Reason, StoreKind,
 };
 use crate::{Backing, ErrorCode};
 
@@ -19,9 +19,18 @@ pub const REPLICAS_DEFAULT: u8 = 3;
 /// A new group gets one lane for this many bytes of its first volume.
 const BYTES_PER_LANE: u64 = 256 << 30;
 
-/// The order of the candidates for a new replica: the replicas in the node's domain, whether it is down, whether it is
-/// avoided, whether it has no store of the group yet, its provisioned share, its number of groups, and its id.
-type Rank = (usize, bool, bool, bool, u128, usize, NodeId);
+/// The order of the candidates for a new store: the stores in the node's domain, whether it is down, whether it is
+/// avoided, its [`novelty`], its provisioned share, its number of groups, and its id.
+type Rank = (usize, bool, bool, usize, u128, usize, NodeId);
+
+/// Returns 0 if `node` has a store of `kind` already, and may thus have data. For shards, the nodes with replicas come next,
+/// because they gain space by encoding.
+fn novelty(group: &Group, kind: StoreKind, node: NodeId) -> usize {
+    match group.layout_of(kind).stores_on(node) {
+        0 => group.layout.nodes().position(|other| other == node).map_or(usize::MAX, |at| at + 1),
+        _ => 0,
+    }
+}
 
 /// The placement of a new group with lanes.
 pub(crate) struct Plan {
@@ -131,8 +140,9 @@ impl Placer<'_> {
         let mut replica_nodes = Vec::from_iter(first);
         if new.encrypt {
             let has_key = |node| is_up(node) && self.master_keys.can_create(node, new);
-            self.add_replica_nodes(
+            self.add_nodes(
                 &mut replica_nodes,
+                StoreKind::Replicas,
                 replicas.min(KEY_HOLDERS_MIN as u8),
                 &failure_domain,
                 None,
@@ -140,7 +150,7 @@ impl Placer<'_> {
             )?;
             replica_nodes.retain(|node| first == Some(*node) || has_key(*node));
         }
-        self.add_replica_nodes(&mut replica_nodes, replicas, &failure_domain, None, is_up)?;
+        self.add_nodes(&mut replica_nodes, StoreKind::Replicas, replicas, &failure_domain, None, is_up)?;
         let up = replica_nodes.iter().filter(|node| is_up(**node)).count();
         if up < usize::from(min_replicas) {
             let cause = format!("writes need {min_replicas} replicas, but only {up} suitable nodes are up");
@@ -160,13 +170,15 @@ impl Placer<'_> {
         if !self.master_keys.can_create(replica_nodes[0], new) {
             return Err(self.membership.lacks_master_key(replica_nodes[0]));
         }
-        let mut group = Group {
+        let group = Group {
+            owner: replica_nodes[0],
             failure_domain,
             layout: Layout::on_nodes(&replica_nodes),
             ..self.catalog.new_group(self.tombstones, proposer, new, policy)
         };
-        self.assign_shard_nodes(&mut group, is_up)?;
-        let Group { failure_domain, shard_nodes, .. } = group;
+        let mut shard_nodes = Vec::new();
+        self.complete_copyset(&mut shard_nodes, &group, StoreKind::Shards, is_up)?;
+        let failure_domain = group.failure_domain;
         Ok(Some(Plan { failure_domain, policy, replica_nodes, shard_nodes, is_lazy: false }))
     }
 
@@ -189,60 +201,94 @@ impl Placer<'_> {
         Reason::new(code, cause).hint("choose another node, or omit --node")
     }
 
-    /// Extends the `nodes` of a copyset to `replicas` nodes, evenly over the failure domains. Prefers nodes that are up,
-    /// then those that are not avoided, then those that have a store of the group, then the lowest provisioned share of
-    /// the capacity, then the fewest groups. `group` is the group if it exists.
-    pub(super) fn add_replica_nodes(
+    /// Checks that the cluster has a failure domain for each shard of `code`.
+    pub(super) fn check_domain_count(&self, code: ErasureCode, domain: &FailureDomain) -> Result<(), Reason> {
+        let domains = self.devices.storage_nodes(self.membership).filter_map(|node| domain.of(node));
+        let (available, needed) = (domains.collect::<BTreeSet<_>>().len(), code.shards());
+        let (unit, hint) = match domain {
+            _ if available >= needed.into() => return Ok(()),
+            FailureDomain::Label(label) => (
+                format!("storage nodes with different values of the label {label}"),
+                "set labels with `ashlar node set`",
+            ),
+            FailureDomain::Device | FailureDomain::Node => {
+                ("nodes with an active device".into(), "add nodes")
+            }
+        };
+        let cause = format!("the erasure code {code} needs {needed} {unit}, but the cluster has {available}");
+        Err(Reason::new(shortage_code(domain), cause)
+            .hint(format!("{hint}, or choose a code with fewer shards")))
+    }
+
+    /// Extends the `nodes` of a copyset of `group` to the size that its policy demands.
+    pub(super) fn complete_copyset(
         &self,
         nodes: &mut Vec<NodeId>,
-        replicas: u8,
+        group: &Group,
+        kind: StoreKind,
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> Result<(), Reason> {
+        let added =
+            self.add_nodes(nodes, kind, group.copyset_size(kind), &group.failure_domain, Some(group), is_up);
+        match (added, group.policy.erasure_code) {
+            (Err(reason), Some(code)) => {
+                self.check_domain_count(code, &group.failure_domain).and(Err(reason))
+            }
+            (added, _) => added,
+        }
+    }
+
+    /// Extends the `nodes` of a copyset to `size` nodes, evenly over the failure domains. Prefers nodes that are up,
+    /// then those that are not avoided, then those that have a store of the group, then the lowest provisioned share of
+    /// the capacity, then the fewest groups. `group` is the group if it exists.
+    fn add_nodes(
+        &self,
+        nodes: &mut Vec<NodeId>,
+        kind: StoreKind,
+        size: u8,
         domain: &FailureDomain,
         group: Option<&Group>,
         is_up: impl Fn(NodeId) -> bool,
     ) -> Result<(), Reason> {
+        if nodes.len() >= usize::from(size) {
+            return Ok(());
+        }
         let pending_bytes = self.pending_bytes();
-
-        // The node would delete its new replica together with its former one.
-        let is_deleting = |node: &NodeId| {
-            group.is_some_and(|group| self.tombstones.contains(node, &Tombstone::of_replicas(group)))
-        };
-        let limit = domain.replicas_per_domain(replicas);
-        while nodes.len() < usize::from(replicas) {
+        let limit = domain.stores_per_domain(kind, size);
+        while nodes.len() < usize::from(size) {
             let used = nodes.iter().map(|node| &self.membership.nodes()[node]);
             let taken: Vec<_> =
                 used.filter(|node| !node.removed).filter_map(|node| domain.of(node)).collect();
-            let (mut best, mut deleting): (Option<Rank>, Option<NodeId>) = (None, None);
+            let (mut best, mut deleting): (Option<Rank>, Option<Reason>) = (None, None);
             for &(share, groups, node) in self.catalog.ranked_nodes() {
                 // Pending volumes only lower the rank of a node, so no later one can be better.
-                if best.is_some_and(|best| best < (0, false, false, group.is_none(), share, groups, node)) {
+                if best.is_some_and(|best| best < (0, false, false, 0, share, groups, node)) {
                     break;
                 }
                 let own =
                     self.membership.nodes().get(&node).filter(|it| !it.removed).and_then(|it| domain.of(it));
                 let sharing = own.map_or(limit, |own| taken.iter().filter(|it| **it == own).count());
-                if sharing >= limit || nodes.contains(&node) {
+                let on_node = nodes.iter().filter(|other| **other == node).count();
+                if sharing >= limit
+                    || on_node >= domain.stores_per_node(size)
+                    || group.is_some_and(|it| !it.admits(node))
+                {
                     continue;
                 }
-                if is_deleting(&node) {
-                    deleting = Some(deleting.map_or(node, |other| node.min(other)));
+                if let Some(Err(reason)) = group.map(|group| self.check_not_deleting(group, kind, node)) {
+                    deleting.get_or_insert(reason);
                     continue;
                 }
                 let share =
                     self.catalog.provisioned_share(node, pending_bytes.get(&node).copied().unwrap_or(0));
-                let is_new = group.is_none_or(|group| group.layout.stores_on(node) == 0);
-                let rank = (sharing, !is_up(node), self.is_avoided(node), is_new, share, groups, node);
+                let novelty = group.map_or(0, |group| novelty(group, kind, node));
+                let rank = (sharing, !is_up(node), self.is_avoided(node), novelty, share, groups, node);
                 best = Some(best.map_or(rank, |best| rank.min(best)));
             }
             match (best, deleting) {
                 (Some((.., node)), _) => nodes.push(node),
-                (None, None) => return Err(too_few_domains(domain, replicas, nodes.len())),
-                (None, Some(node)) => {
-                    let cause = format!(
-                        "node {} is still deleting its former replica",
-                        self.membership.node_name(node)
-                    );
-                    return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry later"));
-                }
+                (None, None) => return Err(too_few_domains(domain, size, nodes.len())),
+                (None, Some(reason)) => return Err(reason),
             }
         }
         Ok(())
@@ -257,7 +303,7 @@ impl Placer<'_> {
             {
                 for node in group
                     .nodes()
-                    .filter(|node| group.is_replica_node(*node) || group.shard_nodes.contains(node))
+                    .filter(|node| group.layouts().iter().any(|it| it.copyset_with(*node) == Some(0)))
                 {
                     *bytes.entry(node).or_default() += u128::from(new.size_bytes.unwrap_or(0));
                 }
@@ -269,7 +315,7 @@ impl Placer<'_> {
 
 fn too_few_domains(domain: &FailureDomain, replicas: u8, available: usize) -> Reason {
     let (unit, hint) = match domain {
-        FailureDomain::Label(label) if domain.replicas_per_domain(replicas) > 1 => (
+        FailureDomain::Label(label) if domain.stores_per_domain(StoreKind::Replicas, replicas) > 1 => (
             format!("storage node, and at most 2 may have the same {label}"),
             "add nodes, set labels with `ashlar node set`, or request fewer replicas",
         ),
@@ -287,7 +333,7 @@ fn too_few_domains(domain: &FailureDomain, replicas: u8, available: usize) -> Re
 }
 
 /// Returns the error code for a cluster with too few failure domains. Labels may be what is missing, instead of devices.
-pub(super) fn shortage_code(domain: &FailureDomain) -> ErrorCode {
+fn shortage_code(domain: &FailureDomain) -> ErrorCode {
     match domain {
         FailureDomain::Label(_) => ErrorCode::Conflict,
         FailureDomain::Device | FailureDomain::Node => ErrorCode::NotEnoughDevices,

@@ -1,4 +1,4 @@
-//! Changes of a group's policy, and the replica nodes that follow from them.
+//! Changes of a group's policy, and the copysets that follow from them.
 
 use super::Placer;
 use super::stores::too_many_stores;
@@ -6,14 +6,14 @@ use crate::error::unavailable;
 use crate::model::storage::erasure::{requested_replicas, thick_conflict};
 use crate::model::storage::group::{avoids_single_copy, check_replica_counts, default_min_replicas};
 use crate::{ApiErrorKind, Compression, ErasureCode, FailureDomain, Group, Name, Policy, Reason};
-use crate::{MoveCause, NodeId, Store, StoreMove, Tombstone};
+use crate::{MoveCause, Store, StoreKind, StoreMove, store_mask};
 
 /// How a group gets another policy.
 pub(crate) enum PolicyChange {
-    /// Only future writes are affected, so the epoch continues.
-    InPlace(Policy),
-    /// The nodes or the replica counts change, and the group becomes this one.
-    NewEpoch(Box<Group>),
+    /// Only the compression of future writes changes.
+    Compression(Policy),
+    /// The replica counts, the erasure code or the failure domain change, and the group becomes this one.
+    Layout(Box<Group>),
 }
 
 impl Placer<'_> {
@@ -48,27 +48,30 @@ impl Placer<'_> {
         self.catalog.check_created(name)?;
         self.check_conversion(group, &policy, &domain)?;
         if policy == (Policy { compression, ..before }) && domain == group.failure_domain {
-            return Ok(Some(PolicyChange::InPlace(policy)));
+            return Ok(Some(PolicyChange::Compression(policy)));
         }
         check_replica_counts(replicas, min_replicas)?;
-        let mut after = Group { failure_domain: domain, policy, ..group.clone() };
+        let mut after = Group { failure_domain: domain, policy, ..group.revised() };
         if replicas > before.replicas || after.failure_domain != group.failure_domain {
             after.usage.converting_from.get_or_insert(before.replicas);
         }
         after.usage.converting_from = after.usage.converting_from.map(|count| count.min(replicas));
-        self.assign_copysets(group, &mut after)?;
+        if replicas > before.replicas && self.lacks_minimum(group) {
+            let cause = format!("fewer than {} of its replica nodes are up", before.min_replicas);
+            return Err(unavailable(cause)
+                .hint("restore a node, or first lower the minimum with `ashlar group set --min-replicas`"));
+        }
+        self.check_devices(group, &after)?;
+        self.assign_copysets(group, StoreKind::Replicas, &mut after)?;
         if !after.is_replica_node(after.owner) {
             after.owner =
                 self.successor(&after).ok_or_else(|| unavailable("the nodes of its replicas are down"))?;
         }
-        self.check_devices(group, &after)?;
-        self.assign_shard_nodes(&mut after, |node| self.membership.incarnation_of(node).is_some())?;
-        after.check_shard_domains(|node| &self.membership.nodes()[&node]).map_err(|rule| {
-            let cause = format!("its shards would not be in distinct failure domains: {rule}");
-            Reason::new(ApiErrorKind::Conflict, cause).hint("set labels with `ashlar node set`")
-        })?;
+        if policy.erasure_code.or(before.erasure_code).is_some() {
+            self.assign_copysets(group, StoreKind::Shards, &mut after)?;
+        }
         self.master_keys.check_new_owner(self.membership, group, &after)?;
-        Ok(Some(PolicyChange::NewEpoch(Box::new(after))))
+        Ok(Some(PolicyChange::Layout(Box::new(after))))
     }
 
     /// Returns the policy of `group` with the requested replica count or erasure code, and its failure domain.
@@ -81,7 +84,7 @@ impl Placer<'_> {
     ) -> Result<(Policy, FailureDomain), Reason> {
         let (before, own) = (group.policy, &group.failure_domain);
         let requested = requested_replicas(replicas, code, own)?;
-        let spreads = !group.spans_nodes()
+        let spreads = own.is_device()
             && requested.is_some_and(|replicas| replicas > before.replicas)
             && self.devices.storage_nodes(self.membership).nth(1).is_some();
         let domain = domain.unwrap_or(if spreads { &FailureDomain::Node } else { own }).clone();
@@ -95,7 +98,7 @@ impl Placer<'_> {
     fn check_conversion(&self, group: &Group, policy: &Policy, domain: &FailureDomain) -> Result<(), Reason> {
         match policy.erasure_code {
             // The engine reads stripes only in replicated lanes.
-            None if policy.replicas == 1 && group.shard_holders().next().is_some() => Err(Reason::new(
+            None if policy.replicas == 1 && !group.shard_layout.stores.is_empty() => Err(Reason::new(
                 ApiErrorKind::Conflict,
                 "a group with erasure-coded data needs at least 2 replicas",
             )
@@ -108,10 +111,20 @@ impl Placer<'_> {
         }
     }
 
-    /// Checks that the owner has a device for each replica and shard that it gets, if it stores all of `after`.
+    /// Checks that the owner of `group` can take all replicas and shards, if `after` demands that.
     fn check_devices(&self, group: &Group, after: &Group) -> Result<(), Reason> {
-        if after.spans_nodes() || (!group.spans_nodes() && after.policy.width() <= group.policy.width()) {
+        let keeps_domain = after.failure_domain == group.failure_domain;
+        if !after.failure_domain.is_device() || (keeps_domain && after.policy.width() <= group.policy.width())
+        {
             return Ok(());
+        }
+        if !keeps_domain && self.membership.is_leaving(after.owner) {
+            let cause = format!(
+                "its owner, node {}, is draining or in maintenance",
+                self.membership.node_name(after.owner)
+            );
+            return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                .hint("first choose the node that is to store it, with `ashlar group move`"));
         }
         match after.policy.erasure_code {
             Some(code) => self.devices.check_enough_for(self.membership, code, after.owner),
@@ -119,49 +132,56 @@ impl Placer<'_> {
         }
     }
 
-    /// Sets the copysets of `after`, which is `group` with another replica count or failure domain. The stores that lose
-    /// their places leave once the owner has moved or verified their data.
-    fn assign_copysets(&self, group: &Group, after: &mut Group) -> Result<(), Reason> {
-        if after.policy.replicas > group.policy.replicas && self.lacks_minimum(group) {
-            let cause = format!("fewer than {} of its replica nodes are up", group.policy.min_replicas);
-            return Err(unavailable(cause)
-                .hint("restore a node, or first lower the minimum with `ashlar group set --min-replicas`"));
-        }
-        after.layout = group.layout.next();
-        let (replica_bytes, mut copysets) = (self.catalog.replica_bytes(group), Vec::new());
-        for position in 0..group.layout.copysets.len() {
+    /// Sets the copysets of one `kind` of `after`, which is `group` with another policy or failure domain. The stores that lose
+    /// their places leave once the owner has moved, converted or verified their data.
+    fn assign_copysets(&self, group: &Group, kind: StoreKind, after: &mut Group) -> Result<(), Reason> {
+        let (old, is_replicas, mut copysets) =
+            (group.layout_of(kind), kind == StoreKind::Replicas, Vec::new());
+        for position in 0..old.copysets.len().max(1) {
             let mut copyset = match copysets.first() {
-                Some(first) if !after.spans_nodes() => Vec::clone(first),
-                _ => self.staying_stores(group, position, after)?,
+                // Further copysets on the devices of one node would gain nothing.
+                Some(first) if after.failure_domain.is_device() => Vec::clone(first),
+                _ => self.staying_stores(group, kind, position, after)?,
             };
-            for node in self.further_nodes(group, &copyset, after)? {
-                copyset.push(after.layout.find_or_add_store(node, &copyset).ok_or_else(too_many_stores)?);
+            let mut nodes: Vec<_> =
+                after.layout_of(kind).stores_in(store_mask(copyset.clone())).map(|it| it.node).collect();
+            self.complete_copyset(&mut nodes, after, kind, |node| {
+                self.membership.incarnation_of(node).is_some()
+            })?;
+            for node in nodes.split_off(copyset.len()) {
+                copyset.push(
+                    after.layout_mut(kind).find_or_add_store(node, &copyset).ok_or_else(too_many_stores)?,
+                );
             }
-            let before = &group.layout.copysets[position];
-            let mut added = copyset.iter().copied().filter(|number| !before.contains(number));
-            for store in group.layout.copyset(position).filter(|store| !copyset.contains(&store.number)) {
-                let (to, bytes) = (added.next(), group.copyset_bytes(replica_bytes, position));
-                self.check_is_up(to.and_then(|to| after.layout.store(to)), "")?;
-                after.layout.record_move(StoreMove {
+            // A store that was leaving without a successor has its place back.
+            after.layout_mut(kind).moves.retain(|it| it.to.is_some() || !copyset.contains(&it.from));
+            let mut added =
+                copyset.iter().copied().filter(|number| old.copyset(position).all(|it| it.number != *number));
+            for store in old.copyset(position).filter(|store| !copyset.contains(&store.number)) {
+                let (to, bytes) = (added.next(), self.catalog.copyset_bytes(group, kind, position));
+                self.check_is_up(
+                    to.and_then(|to| after.layout_of(kind).store(to)).filter(|_| is_replicas),
+                    "",
+                )?;
+                after.layout_mut(kind).record_move(StoreMove {
                     from: store.number,
                     to,
                     cause: MoveCause::Convert,
                     bytes,
                 });
                 after.usage.rebuild_bytes = after.usage.rebuild_bytes.saturating_add(bytes);
-                if self.working_stores(group) >> store.number & 1 == 0 {
-                    after.usage.incomplete |= crate::store_mask(to);
+                if self.working_stores(group, kind) >> store.number & 1 == 0 {
+                    *after.usage.incomplete_mut(kind) |= store_mask(to);
                 }
             }
-            after.usage.incomplete |= crate::store_mask(added);
+            // A further store of shards lacks nothing, because only the stripes of the new code need it.
+            after.usage.incomplete |= store_mask(added.filter(|_| is_replicas));
             copysets.push(copyset);
         }
-        after.layout.copysets = copysets;
-        after.settle_copysets();
-        if after.layout.has_stores_of(&group.layout) {
-            after.layout = group.layout.clone();
-        }
-        self.check_copysets(after)
+        copysets.retain(|copyset| !copyset.is_empty());
+        after.layout_mut(kind).copysets = copysets;
+        after.settle_copysets(kind);
+        self.check_copysets(after, kind)
     }
 
     /// Checks that the node of `store` is up. The error says that it is not, after `role`.
@@ -177,52 +197,33 @@ impl Placer<'_> {
 
     /// Returns the stores of the copyset of `group` at `position` that keep their places under the policy of `after`. That of
     /// the owner has precedence, and then those that are complete.
-    fn staying_stores(&self, group: &Group, position: usize, after: &Group) -> Result<Vec<u8>, Reason> {
-        let (complete, lagging) = (self.complete_stores(group), self.lagging_stores(group));
-        let mut stores: Vec<_> = group.layout.copyset(position).collect();
+    fn staying_stores(
+        &self,
+        group: &Group,
+        kind: StoreKind,
+        position: usize,
+        after: &Group,
+    ) -> Result<Vec<u8>, Reason> {
+        let (layout, is_replicas) = (group.layout_of(kind), kind == StoreKind::Replicas);
+        let complete = self.complete_stores(group, kind);
+        let lagging = if is_replicas { self.lagging_stores(group) } else { layout.receiving_stores() };
+        let mut stores: Vec<_> = layout.copyset(position).collect();
         stores
             .sort_by_key(|it| (it.node != group.owner, !complete >> it.number & 1, lagging >> it.number & 1));
         let mut staying: Vec<&Store> = Vec::new();
-        for store in stores {
-            let nodes: Vec<_> =
-                staying.iter().chain([&store]).map(|it| &self.membership.nodes()[&it.node]).collect();
-            let fits = match after.spans_nodes() {
-                true => after.check_copyset(nodes.into_iter()).is_ok(),
-                false => store.node == after.owner,
-            };
-            if fits && staying.len() < after.policy.replicas.into() {
-                if after.policy.replicas < group.policy.replicas {
+        for store in stores.into_iter().filter(|store| after.admits(store.node)) {
+            let nodes = staying.iter().chain([&store]).map(|it| &self.membership.nodes()[&it.node]);
+            if staying.len() < after.copyset_size(kind).into() && after.check_copyset(kind, nodes).is_ok() {
+                if is_replicas && after.policy.replicas < group.policy.replicas {
                     self.check_is_up(Some(store), "would keep its replica, but ")?;
                 }
                 staying.push(store);
             }
         }
-        let numbers = group.layout.copysets[position].iter().copied();
-        Ok(numbers.filter(|number| staying.iter().any(|store| store.number == *number)).collect())
-    }
-
-    /// Returns the nodes of the stores that `copyset` lacks under the policy of `after`.
-    fn further_nodes(&self, group: &Group, copyset: &[u8], after: &Group) -> Result<Vec<NodeId>, Reason> {
-        let replicas = after.policy.replicas;
-        if after.spans_nodes() {
-            let mut nodes: Vec<_> =
-                copyset.iter().filter_map(|it| Some(after.layout.store(*it)?.node)).collect();
-            let is_up = |node| self.membership.incarnation_of(node).is_some();
-            self.add_replica_nodes(&mut nodes, replicas, &after.failure_domain, Some(after), is_up)?;
-            return Ok(nodes.split_off(copyset.len()));
-        }
-        let (node, name) = (after.owner, self.membership.node_name(after.owner));
-        if group.spans_nodes() && self.membership.is_leaving(node) {
-            let cause = format!("its owner, node {name}, is draining or in maintenance");
-            return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                .hint("first choose the node that is to store it, with `ashlar group move`"));
-        }
-        if copyset.len() < replicas.into() && self.tombstones.contains(&node, &Tombstone::of_replicas(group))
-        {
-            return Err(
-                unavailable(format!("node {name} is still deleting its former replica")).hint("retry later")
-            );
-        }
-        Ok(vec![node; usize::from(replicas) - copyset.len()])
+        Ok(layout
+            .copyset(position)
+            .filter(|store| staying.contains(store))
+            .map(|store| store.number)
+            .collect())
     }
 }

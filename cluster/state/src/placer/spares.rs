@@ -3,7 +3,7 @@
 use super::Placer;
 use super::stores::too_many_stores;
 use crate::error::conflict;
-use crate::{Group, NodeId, Reason, Store, StoreRole, Tombstone};
+use crate::{Group, NodeId, Reason, Store, StoreKind, StoreRole};
 
 /// Maximum number of spares of a group.
 const SPARES_MAX: usize = 4;
@@ -15,14 +15,17 @@ impl Placer<'_> {
     pub fn find_spare(&self, group: &Group, working: u64, failed: u64) -> Option<NodeId> {
         let layout = &group.layout;
         // If several nodes of a copyset are up but do not respond, the fault is more likely the owner's.
-        let unresponsive = failed & self.working_stores(group);
+        let unresponsive = failed & self.working_stores(group, StoreKind::Replicas);
         let is_cut_off = layout.copyset_masks().any(|copyset| (copyset & unresponsive).count_ones() > 1);
-        if !group.spans_nodes() || working == 0 || is_cut_off {
+        if working == 0 || is_cut_off {
             return None;
         }
         let is_usable = |node: NodeId| {
-            layout.stores_on(node) & failed == 0
-                && !layout.stores_in(working).any(|store| self.share_domain(group, store.node, node))
+            group.admits(node)
+                && layout.stores_on(node) & failed == 0
+                && !layout
+                    .stores_in(working)
+                    .any(|store| self.share_domain(group, StoreKind::Replicas, store.node, node))
         };
         let is_working = |store: &&Store| store.nodes().all(|node| self.is_working(node));
         if let Some(spare) = layout.spares().filter(is_working).find(|store| is_usable(store.node)) {
@@ -35,26 +38,26 @@ impl Placer<'_> {
         nodes.filter(|node| is_usable(*node) && self.check_spare(group, *node).is_ok()).min_by_key(rank)
     }
 
-    /// Returns true if one failure can cost the replicas of `group` on both nodes.
-    fn share_domain(&self, group: &Group, one: NodeId, other: NodeId) -> bool {
+    /// Returns true if the stores of `group` on both nodes count as one failure domain.
+    fn share_domain(&self, group: &Group, kind: StoreKind, one: NodeId, other: NodeId) -> bool {
         let domain_of = |node| group.failure_domain.of(self.membership.nodes().get(&node)?);
-        // A site has several replicas anyway.
-        let has_sites = group.failure_domain.replicas_per_domain(group.policy.replicas) > 1;
-        one == other || (!has_sites && domain_of(one).is_some() && domain_of(one) == domain_of(other))
+        match one == other {
+            true => !group.failure_domain.is_device(),
+            // A site has several replicas anyway.
+            false => !group.has_sites(kind) && domain_of(one).is_some() && domain_of(one) == domain_of(other),
+        }
     }
 
     /// Returns a number that the stores of `group` in the failure domain of `store` have in common. It is the number of the
     /// first of them.
-    pub fn domain_number(&self, group: &Group, store: &Store) -> u8 {
-        let shares = |other: &&Store| group.spans_nodes() && self.share_domain(group, other.node, store.node);
-        group.layout.stores.iter().find(shares).unwrap_or(store).number
+    pub fn domain_number(&self, group: &Group, kind: StoreKind, store: &Store) -> u8 {
+        let shares = |other: &&Store| self.share_domain(group, kind, other.node, store.node);
+        group.layout_of(kind).stores.iter().find(shares).unwrap_or(store).number
     }
 
     /// Checks that `node` may become a further spare of `group`.
     fn check_spare(&self, group: &Group, node: NodeId) -> Result<(), Reason> {
-        self.membership.check_member(node)?;
-        self.check_may_leave(group)?;
-        self.check_destination(node, Tombstone::of_replicas(group))?;
+        self.check_newcomer(group, StoreKind::Replicas, node)?;
         // An empty spare must not be the reason that a group opens which may have lost its newest replicas.
         let members = group.replica_nodes().filter(|node| !self.membership.is_removed(*node));
         if group.is_unconfirmed || members.count() < group.policy.min_replicas.into() {
@@ -76,9 +79,9 @@ impl Placer<'_> {
     /// Returns `group` with a further spare on `node`. A store that was leaving that node becomes the spare.
     pub(crate) fn with_spare(&self, group: &Group, node: NodeId) -> Result<Group, Reason> {
         self.check_spare(group, node)?;
-        let mut layout = group.layout.next();
-        let number = layout.find_or_add_store(node, &[]).ok_or_else(too_many_stores)?;
-        layout.set_role(1 << number, StoreRole::Spare);
-        Ok(Group { layout, ..group.clone() })
+        let mut after = group.revised();
+        let number = after.layout.find_or_add_store(node, &[]).ok_or_else(too_many_stores)?;
+        after.layout.set_role(1 << number, StoreRole::Spare);
+        Ok(after)
     }
 }

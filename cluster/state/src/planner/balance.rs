@@ -2,11 +2,11 @@
 
 use std::cmp::Reverse;
 
-use super::destination::{Part, Request, Search};
-use super::pass::{NodeView, POINT, Pass, level};
+use super::destination::{Request, Search};
+use super::pass::{NodeView, POINT, Pass, Place, level};
 use super::repair::order_by_fit;
 use crate::model::layout::usage::saturate;
-use crate::{FULL_PERCENT, MoveCause, NodeId, NodeLoad};
+use crate::{FULL_PERCENT, MoveCause, NodeId, NodeLoad, StoreKind};
 
 /// The difference in utilisation above which two nodes are out of balance.
 const SPREAD_LEVEL: u64 = 8 * POINT;
@@ -26,7 +26,7 @@ impl Pass<'_> {
         nodes.chunks(WINDOW_NODES).nth((self.seen.pass % windows) as usize).unwrap_or_default()
     }
 
-    /// Moves replicas from the fullest nodes to the emptiest, unless more urgent moves are in flight.
+    /// Moves replicas and shards from the fullest nodes to the emptiest, unless more urgent moves are in flight.
     pub fn balance_utilisation(&mut self) {
         if self.most_urgent().is_some_and(|cause| cause < MoveCause::Locality) {
             return;
@@ -59,17 +59,16 @@ impl Pass<'_> {
             return;
         }
         let floor = mean.saturating_sub(SPREAD_LEVEL / 2);
-        let (mut shards, mut replicas) = (self.shards_on(node), self.replicas_on(node));
-        let excess_bytes = source.load.bytes.saturating_sub(source.load.bytes_at(mean / POINT));
-        order_by_fit(&mut shards, excess_bytes);
-        order_by_fit(&mut replicas, excess_bytes);
-        let shards = shards.into_iter().map(|it| (Part::Shard, it));
-        for (part, (bytes, name, group)) in shards.chain(replicas.into_iter().map(|it| (Part::Replica, it))) {
+        let mut places = self.places_on(node);
+        order_by_fit(&mut places, source.load.bytes.saturating_sub(source.load.bytes_at(mean / POINT)));
+        for Place { name, group, kind, bytes } in places {
             let after = level(&source.load, source.load.bytes.saturating_sub(bytes));
             // A node of a group that has outgrown it is meant to be full. The owner of a wide group reads its own disks.
-            let is_wide = group.usage.bytes > self.settings.spread_bytes;
-            let is_bound = group.layout.copysets.len() > 1 && (!is_wide || node == group.owner);
-            let must_stay = part == Part::Replica && (is_bound || group.preferred_owner() == Some(node));
+            let (is_wide, is_replica) =
+                (group.data_bytes(kind) > self.settings.spread_bytes, kind == StoreKind::Replicas);
+            let is_bound =
+                group.layout_of(kind).copysets.len() > 1 && (!is_wide || (is_replica && node == group.owner));
+            let must_stay = is_bound || (is_replica && group.preferred_owner() == Some(node));
             if bytes == 0 || (is_direct && after < floor) || must_stay {
                 continue;
             }
@@ -82,8 +81,8 @@ impl Pass<'_> {
                     && view.level() + GAIN_LEVEL <= after
                     && (!is_direct || raised <= mean + SPREAD_LEVEL / 2)
             };
-            let request = self.request(group, node, MoveCause::Balance, FULL_PERCENT);
-            let request = Request { part, bytes, level_max: high.saturating_sub(SPREAD_LEVEL), ..request };
+            let request = self.request(group, kind, node, MoveCause::Balance, FULL_PERCENT);
+            let request = Request { level_max: high.saturating_sub(SPREAD_LEVEL), ..request };
             if let Search::Found(to) = self.search(request, improves) {
                 let reason = format!(
                     "node {} is {} % full, and node {} {} %",
@@ -92,7 +91,7 @@ impl Pass<'_> {
                     state.membership().node_name(to),
                     self.node(to).load.percent()
                 );
-                return self.replace_part(name, request, to, reason);
+                return self.replace(name, request, to, reason);
             }
         }
     }

@@ -1,29 +1,22 @@
-//! The choice of the node that takes a replica.
+//! The choice of the node that takes a replica or a shard.
 
 use super::pass::{NodeView, POINT, Pass};
-use crate::{FailureDomain, Group, MoveCause, Name, NodeId, StoreRole};
+use crate::{FailureDomain, Group, MoveCause, Name, NodeId, StoreKind, StoreRole};
 
 /// The failure domains in which a new store may be.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Domains<'a> {
     /// `None` if every node is its own domain.
     label: Option<&'a Name>,
-    /// The domains that have no place for another replica.
+    /// The domains that have no place for another store.
     taken: Vec<&'a str>,
 }
 
-/// The kind of data that moves.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Part {
-    Replica,
-    Shard,
-}
-
-/// The replica of one copyset, or a shard, that needs a node.
+/// A place in a copyset that needs another node.
 #[derive(Clone, Copy)]
 pub(super) struct Request<'a> {
     pub group: &'a Group,
-    pub part: Part,
+    pub kind: StoreKind,
     /// The node that is replaced.
     pub from: NodeId,
     pub cause: MoveCause,
@@ -42,11 +35,9 @@ pub(super) struct Request<'a> {
 impl Request<'_> {
     /// Returns the part of the data that `node` still has from an earlier move, in bytes.
     pub fn kept_bytes(&self, node: NodeId) -> u64 {
-        let Self { group, part, .. } = self;
-        match part {
-            Part::Replica if group.layout.regular_store(node).is_some() => 0,
-            Part::Replica => group.share_bytes(0, node),
-            Part::Shard => group.draining_shards.iter().find(|it| it.node == node).map_or(0, |it| it.bytes),
+        match self.group.layout_of(self.kind).regular_store(node) {
+            Some(_) => 0,
+            None => self.group.share_bytes(self.kind, 0, node),
         }
     }
 }
@@ -65,15 +56,21 @@ pub(super) enum Search {
 const EXCESS_LEVEL_MAX: u64 = 4 * POINT;
 
 impl<'a> Pass<'a> {
-    /// Returns a request to replace `from` in its first copyset of `group`.
-    pub fn request(&self, group: &'a Group, from: NodeId, cause: MoveCause, percent_max: u64) -> Request<'a> {
-        let position = group.layout.copyset_with(from).unwrap_or(0);
-        let bytes = group.copyset_bytes(self.state.catalog().replica_bytes(group), position);
+    /// Returns a request to replace `from` in its first copyset of one `kind`.
+    pub fn request(
+        &self,
+        group: &'a Group,
+        kind: StoreKind,
+        from: NodeId,
+        cause: MoveCause,
+        percent_max: u64,
+    ) -> Request<'a> {
+        let position = group.layout_of(kind).copyset_with(from).unwrap_or(0);
+        let bytes = self.state.catalog().copyset_bytes(group, kind, position);
         Request {
             group,
-            part: Part::Replica,
+            kind,
             from,
-
             cause,
             bytes,
             percent_max,
@@ -107,8 +104,7 @@ impl<'a> Pass<'a> {
                 continue;
             }
             // A copyset without data may go to a full node that takes new chunks of the group anyway.
-            let is_in_use =
-                request.part == Part::Replica && request.group.layout.regular_store(node).is_some();
+            let is_in_use = request.group.layout_of(request.kind).regular_store(node).is_some();
             if view.free_bytes(percent_max) < bytes.max(u64::from(!is_in_use)) || !accepts(view) {
                 result = if result == Search::Busy { result } else { Search::NoSpace };
                 continue;
@@ -151,25 +147,18 @@ impl<'a> Pass<'a> {
 
     /// Returns true if the rules would accept `node` as the destination.
     pub fn is_permitted(&self, request: Request<'_>, node: NodeId) -> bool {
-        let Request { group, from, cause, .. } = request;
-        match request.part {
-            Part::Replica => self.state.placer().with_replacement(group, from, node, cause).is_ok(),
-            Part::Shard => self.state.placer().with_shard_replacement(group, from, node, cause).is_ok(),
-        }
+        let Request { group, kind, from, cause, .. } = request;
+        self.state.placer().with_replacement(group, kind, from, node, cause).is_ok()
     }
 
-    /// Returns false for the nodes of the copyset. A node that has other data of the group takes only data that must move.
+    /// Returns false for the nodes of the copyset. A node that has other such data of the group takes only data that must move.
     fn may_join(&self, request: Request<'_>, node: NodeId) -> bool {
-        let Request { group, from, cause, .. } = request;
-        match request.part {
-            Part::Shard => group.shard_index(node).is_none(),
-            Part::Replica if matches!(cause, MoveCause::Heal | MoveCause::Drain) => {
-                let position = group.layout.copyset_with(from).unwrap_or(0);
-                group.layout.copyset_nodes(position).all(|other| other != node)
-            }
-            Part::Replica => {
-                group.layout.stores.iter().all(|it| !it.is_on(node) || it.role == StoreRole::Spare)
-            }
+        let layout = request.group.layout_of(request.kind);
+        match request.cause {
+            MoveCause::Heal | MoveCause::Drain => layout
+                .copyset_nodes(layout.copyset_with(request.from).unwrap_or(0))
+                .all(|other| other != node),
+            _ => layout.stores.iter().all(|it| !it.is_on(node) || it.role == StoreRole::Spare),
         }
     }
 
@@ -192,14 +181,8 @@ impl<'a> Pass<'a> {
                 .filter(|it| !it.removed)
                 .and_then(|it| group.failure_domain.of(it))
         };
-        if request.part == Part::Shard {
-            let others = group.shard_nodes.iter().copied().filter(|node| *node != request.from);
-            let mut taken: Vec<_> = others.filter_map(of).collect();
-            taken.sort_unstable();
-            return Domains { label: Some(label), taken };
-        }
-        let limit = group.failure_domain.replicas_per_domain(group.policy.replicas);
-        let others = group.layout.copyset_nodes(group.layout.copyset_with(request.from).unwrap_or(0));
+        let (layout, limit) = (group.layout_of(request.kind), group.stores_per_domain(request.kind));
+        let others = layout.copyset_nodes(layout.copyset_with(request.from).unwrap_or(0));
         let used: Vec<_> = others.filter(|node| *node != request.from).filter_map(of).collect();
         let is_taken = |domain: &&str| used.iter().filter(|other| *other == domain).count() >= limit;
         let mut taken: Vec<_> = used.iter().copied().filter(is_taken).collect();

@@ -10,8 +10,8 @@ use super::balance::WINDOW_NODES;
 use super::pass::Pass;
 use super::{Move, Observations, PlannerSettings};
 use crate::{
-    Action, ApiErrorKind, DEVICE_BYTES_MIN, FULL_PERCENT, FailureDomain, Group, Name, NewDevice, Node,
-    NodeId, NodeLoad, Reason, State, Store, StoreRole,
+    ApiErrorKind, DEVICE_BYTES_MIN, FULL_PERCENT, FailureDomain, Group, Name, NewDevice, Node, NodeId,
+    NodeLoad, Reason, State, Store, StoreKind, StoreRole,
 };
 
 /// Maximum number of passes of a forecast. The planner terminates, so this only bounds the time.
@@ -121,8 +121,9 @@ impl State {
             }
         }
         if let Scenario::Drain(node) | Scenario::Lose(node) = *scenario {
-            let local = state.catalog.groups_of(node).filter(|(_, group)| !group.spans_nodes());
-            risks.extend(local.map(|(name, _)| risk(name, 0, "all its data is on this node")));
+            risks.extend(
+                state.immovable_groups(node).map(|(name, _)| risk(name, 0, "all its data is on this node")),
+            );
         }
         let start = state.clone();
         let settings = PlannerSettings { grace_ms: 0, settle_ms: 0, ..*settings };
@@ -156,10 +157,8 @@ impl State {
     }
 
     fn risk_of_loss(&self, name: &Name, group: &Group) -> Option<(Name, Risk)> {
-        let spare = group
-            .policy
-            .erasure_code
-            .map(|code| self.placer().complete_shards(group).checked_sub(code.data()));
+        let spare =
+            group.policy.erasure_code.map(|_| self.placer().redundancy_left(group, StoreKind::Shards));
         let reason = match self.placer().complete_replicas(group) {
             0 => "no complete replica is left",
             _ if spare == Some(None) => "too few complete shards are left",
@@ -245,64 +244,66 @@ impl State {
         let mut has_changed = false;
         let names: Vec<_> = self.catalog.moving_groups().map(|(name, _)| name.clone()).collect();
         for name in &names {
-            has_changed |= self.complete_store_moves(name);
-            let group = &self.catalog.groups()[name];
-            let homes =
-                group.shard_nodes.iter().enumerate().filter(|(_, home)| !self.placer().is_working(**home));
-            let indexes = homes.fold(group.draining_shard_indexes(), |mask, (index, _)| mask & !(1 << index));
-            let release = Action::ReleaseShards { group: name.clone(), indexes };
-            has_changed |= indexes != 0 && self.dispatch(&release, 0).is_ok();
+            for kind in StoreKind::ALL {
+                has_changed |= self.complete_store_moves(name, kind);
+            }
         }
         self.complete_pending_work();
         has_changed
     }
 
-    /// Ends the moves of a group's replicas, if the copysets that receive them work. Returns true if there were any.
-    fn complete_store_moves(&mut self, name: &Name) -> bool {
+    /// Ends the moves of one `kind` of a group, if the stores that receive them work. Returns true if there were any.
+    fn complete_store_moves(&mut self, name: &Name, kind: StoreKind) -> bool {
         let group = &self.catalog.groups()[name];
-        let (layout, regular) =
-            (&group.layout, group.layout.mask_of(|store| store.role == StoreRole::Regular));
+        let layout = group.layout_of(kind);
+        let regular = layout.mask_of(|store| store.role == StoreRole::Regular);
         let sources =
             crate::store_mask(layout.moves.iter().map(|it| it.from)) | layout.mask_of(Store::is_leaving);
-        let (working, receiving) = (self.placer().working_stores(group), layout.receiving_stores());
+        let (working, receiving) = (self.placer().working_stores(group, kind), layout.receiving_stores());
         let broken: Vec<_> = layout.copyset_masks().filter(|copyset| copyset & !working != 0).collect();
-        let is_stalled =
-            broken.len() == layout.copysets.len() || broken.iter().any(|copyset| copyset & receiving != 0);
+        let is_stalled = match kind {
+            // A segment keeps its former replica until it is on a whole copyset. Each shard moves by itself.
+            StoreKind::Replicas => {
+                broken.len() == layout.copysets.len() || broken.iter().any(|it| it & receiving != 0)
+            }
+            StoreKind::Shards => receiving & !working != 0,
+        };
         if sources == 0 || is_stalled || group.is_unconfirmed {
             return false;
         }
-        self.spill(name);
+        self.spill(name, kind);
         self.catalog.reindex_group(name, |group| {
-            group.layout.remove_stores(sources & !regular);
-            group.layout.moves.clear();
-            group.usage.incomplete &= !working;
+            group.layout_mut(kind).remove_stores(sources & !regular);
+            group.layout_mut(kind).moves.clear();
+            *group.usage.incomplete_mut(kind) &= !working;
             group.settle_usage();
         });
         true
     }
 
     /// Assigns the data that does not fit on a node of one copyset to the group's other copysets.
-    fn spill(&mut self, name: &Name) {
-        let count = self.catalog.groups()[name].layout.copysets.len();
+    fn spill(&mut self, name: &Name, kind: StoreKind) {
+        let count = self.catalog.groups()[name].layout_of(kind).copysets.len();
         for (from, to) in (0..count).flat_map(|from| (0..count).map(move |to| (from, to))) {
             let (group, placer) = (&self.catalog.groups()[name], self.placer());
+            let layout = group.layout_of(kind);
             let only_in = |one, other| {
-                let nodes = group.layout.copyset_nodes(one);
+                let nodes = layout.copyset_nodes(one);
                 nodes
-                    .filter(move |node| group.layout.copyset_nodes(other).all(|it| it != *node))
+                    .filter(move |node| layout.copyset_nodes(other).all(|it| it != *node))
                     .map(|node| placer.node_load(node))
             };
             let excess =
                 only_in(from, to).map(|load| load.bytes.saturating_sub(load.bytes_at(FULL_PERCENT))).max();
             let room =
                 only_in(to, from).map(|load| load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes)).min();
-            let works = group.layout.copyset_nodes(to).all(|node| placer.is_working(node));
+            let works = layout.copyset_nodes(to).all(|node| placer.is_working(node));
             let bytes = excess
                 .min(room)
                 .filter(|_| works)
                 .unwrap_or(0)
-                .min(group.copyset_bytes(self.catalog.replica_bytes(group), from));
-            self.catalog.shift_usage(name, from, to, bytes);
+                .min(self.catalog.copyset_bytes(group, kind, from));
+            self.catalog.shift_usage(name, kind, from, to, bytes);
         }
     }
 
@@ -311,7 +312,7 @@ impl State {
     /// # Errors
     /// If it could not. The error names a group and the reason.
     pub fn check_drain(&self, node: NodeId) -> Result<(), Reason> {
-        self.check_no_confined_group(node)?;
+        self.check_no_immovable_group(node)?;
         let settings = PlannerSettings { heal: false, balance: false, ..PlannerSettings::default() };
         let forecast = self.forecast_with(&Scenario::Drain(node), &settings)?;
         let Some(Risk { group, reason, .. }) = forecast.at_risk.first() else { return Ok(()) };
@@ -329,7 +330,7 @@ impl State {
     /// # Errors
     /// If one would not. The error names it.
     pub fn check_maintenance(&self, node: NodeId) -> Result<(), Reason> {
-        self.check_no_confined_group(node)?;
+        self.check_no_immovable_group(node)?;
         let mut after = self.clone();
         for (name, group) in self.catalog.stored_groups_of(node) {
             let is_absent = |other: &NodeId| {
@@ -339,8 +340,10 @@ impl State {
                 after.membership.set_incarnation(other, None);
             }
             let (left, needed) = (after.placer().complete_replicas(group), group.policy.min_replicas);
-            let (shards, data) =
-                (after.placer().complete_shards(group), group.policy.erasure_code.map_or(0, |it| it.data()));
+            let (shards, data) = (
+                after.placer().complete_count(group, StoreKind::Shards),
+                group.stores_needed_for_reads(StoreKind::Shards),
+            );
             let cause = if left < needed {
                 format!("group {name} would have {left} complete replicas, but writes need {needed}")
             } else if shards < data {
@@ -365,7 +368,7 @@ impl State {
     /// # Errors
     /// If it has. The error says how to move the data.
     pub fn check_removal(&self, node: NodeId) -> Result<(), Reason> {
-        self.check_no_confined_group(node)?;
+        self.check_no_immovable_group(node)?;
         match self.catalog.stored_group_count(node) {
             0 => Ok(()),
             groups => {
@@ -375,20 +378,21 @@ impl State {
         }
     }
 
-    fn check_no_confined_group(&self, node: NodeId) -> Result<(), Reason> {
+    /// Returns the groups of `node` whose failure domain admits no other node.
+    pub fn immovable_groups(&self, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
+        self.catalog.groups_of(node).filter(|(_, group)| group.failure_domain.is_device())
+    }
+
+    fn check_no_immovable_group(&self, node: NodeId) -> Result<(), Reason> {
         self.membership.check_member(node)?;
-        let Some((name, group)) = self.catalog.groups_of(node).find(|(_, group)| !group.spans_nodes()) else {
-            return Ok(());
-        };
+        let Some((name, group)) = self.immovable_groups(node).next() else { return Ok(()) };
         let owner = self.membership.node_name(node);
         let cause = format!("all data of group {name} is on node {owner}");
-        group
-            .check_spans_nodes(name, &owner)
-            .map_err(|reason| Reason::new(ApiErrorKind::InUse, cause).hint(reason.hint))
+        Err(Reason::new(ApiErrorKind::InUse, cause).hint(group.admits_only(name, &owner).hint))
     }
 
     /// Returns the node with the most data, and the bytes of it for which the others would have no space after its
-    /// loss; or `None` if they have enough. Ignores replicas that no amount of space could heal, as on 3 nodes with
+    /// loss; or `None` if they have enough. Ignores the data that no amount of space could heal, as on 3 nodes with
     /// 3 replicas. Takes time in proportion to the number of nodes and to the groups of that node.
     pub fn loss_shortfall(&self) -> Option<(NodeId, u64)> {
         let nodes: Vec<_> = self
@@ -398,23 +402,25 @@ impl State {
             .collect();
         let (largest, _) = nodes.iter().max_by_key(|(_, load)| load.bytes)?;
         let lost = largest.node_id;
-        let mut needs: Vec<(&FailureDomain, u8, u64)> = Vec::new();
+        // The failure domain, the size of a copyset, the stores of it that one domain may have, and the data.
+        let mut needs: Vec<((&FailureDomain, usize, usize), u64)> = Vec::new();
         // The data that each node cannot take, because it already stores the group.
         let mut barred: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for (_, group) in self
-            .catalog
-            .stored_groups_of(lost)
-            .filter(|(_, it)| it.spans_nodes() && it.layout.regular_store(lost).is_some())
+        let groups = self.catalog.stored_groups_of(lost).filter(|(_, it)| !it.failure_domain.is_device());
+        for (group, kind) in groups.flat_map(|(_, group)| group.store_kinds().map(move |kind| (group, kind)))
         {
-            let (kind, bytes) =
-                ((&group.failure_domain, group.policy.replicas), self.catalog.share_bytes(group, lost));
-            for node in group.layout.copyset_nodes(group.layout.copyset_with(lost).unwrap_or(0)) {
+            let layout = group.layout_of(kind);
+            let Some(position) = layout.copyset_with(lost) else { continue };
+            let shape =
+                (&group.failure_domain, group.copyset_size(kind).into(), group.stores_per_domain(kind));
+            let bytes = self.catalog.share_bytes(group, kind, lost);
+            for node in layout.copyset_nodes(position) {
                 let total = barred.entry(node).or_default();
                 *total = total.saturating_add(bytes);
             }
-            match needs.iter_mut().find(|need| (need.0, need.1) == kind) {
-                Some(need) => need.2 = need.2.saturating_add(bytes),
-                None => needs.push((kind.0, kind.1, bytes)),
+            match needs.iter_mut().find(|need| need.0 == shape) {
+                Some(need) => need.1 = need.1.saturating_add(bytes),
+                None => needs.push((shape, bytes)),
             }
         }
         let barred_of = |node: NodeId| barred.get(&node).copied().unwrap_or(0);
@@ -433,10 +439,10 @@ impl State {
             free.reduce(u64::saturating_add)
         };
         let (mut total_bytes, mut shortfall) = (0_u64, 0);
-        for (domain, replicas, bytes) in needs {
+        for ((domain, size, per_domain), bytes) in needs {
             let domains: BTreeSet<_> = nodes.iter().filter_map(|(node, _)| domain.of(node)).collect();
-            // If the replicas fill all domains, each must stay in its own.
-            let is_confined = domains.len() * domain.replicas_per_domain(replicas) <= replicas.into();
+            // If the stores of a copyset fill all domains, each must stay in its own.
+            let is_confined = domains.len() * per_domain <= size;
             let is_candidate = |node: &Node| {
                 domain.of(node).is_some_and(|own| !is_confined || Some(own) == domain.of(largest))
             };
@@ -444,7 +450,7 @@ impl State {
             let is_up =
                 |node: &Node| node.node_id == lost || self.membership.incarnation_of(node.node_id).is_some();
             let candidates = nodes.iter().filter(|(node, _)| is_candidate(node) && is_up(node)).count();
-            if candidates > if is_confined { domain.replicas_per_domain(replicas) } else { replicas.into() } {
+            if candidates > if is_confined { per_domain } else { size } {
                 total_bytes = total_bytes.saturating_add(bytes);
                 shortfall = shortfall.max(bytes.saturating_sub(free_bytes(&is_candidate).unwrap_or(0)));
             }

@@ -1,4 +1,4 @@
-//! The planner: a pure function from the state and the leader's observations to the next moves of replicas and
+//! The planner: a pure function from the state and the leader's observations to the next moves of replicas, shards and
 //! owners. `docs/design/placement.md` explains its rules.
 //!
 //! It is not part of the replicated rules. Those validate each move, so an outdated or faulty plan costs only
@@ -9,7 +9,6 @@ mod destination;
 pub(crate) mod forecast;
 mod pass;
 mod repair;
-mod shards;
 mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -164,7 +163,7 @@ pub struct Move {
     pub cause: MoveCause,
     /// The group, unless the step is about a node.
     pub group: Option<Name>,
-    /// The node that gives up a replica or the ownership, or that is relieved.
+    /// The node that gives up a replica, a shard or the ownership, or that is relieved.
     pub from: Option<NodeId>,
     /// The node that gets it.
     pub to: Option<NodeId>,

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::destination::{Domains, Part, Request};
+use super::destination::{Domains, Request};
 use super::{Move, Observations, PlannerSettings};
-use crate::{Action, Group, MoveCause, Name, NodeId, NodeLoad, State, Store};
+use crate::{Action, Group, MoveCause, Name, NodeId, NodeLoad, State, Store, StoreKind};
 
 /// Maximum number of moves of a pass.
 const MOVES_MAX: usize = 256;
@@ -63,6 +63,16 @@ impl InFlight {
     }
 }
 
+/// The place of a node in a copyset of a group.
+#[derive(Clone, Copy)]
+pub(super) struct Place<'a> {
+    pub name: &'a Name,
+    pub group: &'a Group,
+    pub kind: StoreKind,
+    /// The size of the node's data of that copyset, in bytes.
+    pub bytes: u64,
+}
+
 /// The result of a pass.
 #[derive(Debug, Default)]
 pub(super) struct Proposed {
@@ -113,7 +123,6 @@ impl<'a> Pass<'a> {
         self.follow_keys();
 
         self.heal();
-        self.heal_shards();
         self.swap_back();
         self.gather_stores();
         self.hand_over();
@@ -157,28 +166,21 @@ impl<'a> Pass<'a> {
     fn count_moves_in_flight(&mut self) {
         let state = self.state;
         for (_, group) in state.catalog().moving_groups() {
-            for store in group.layout.stores_in(group.layout.receiving_stores()) {
-                // A move to a node that is down makes no progress, and must not hold up others.
-                if let Some(cause) = group.layout.moves_to(store.number).map(|(it, _)| it.cause).min()
-                    && self.is_present(store)
-                {
-                    self.count_move(group.owner, store.node, cause);
-                }
-            }
-            for draining in &group.draining_shards {
-                let home = group.shard_nodes.get(usize::from(draining.index));
-                if let Some(&home) = home.filter(|home| self.node(**home).is_working) {
-                    self.count_move(group.owner, home, draining.cause);
+            for layout in group.layouts() {
+                for store in layout.stores_in(layout.receiving_stores()) {
+                    // A move to a node that is down makes no progress, and must not hold up others.
+                    if let Some(cause) = layout.moves_to(store.number).map(|(it, _)| it.cause).min()
+                        && self.is_present(store)
+                    {
+                        self.count_move(group.owner, store.node, cause);
+                    }
                 }
             }
         }
         for intent in state.intents().all().values() {
             match (&intent.action, state.group_of(&intent.action)) {
-                (&Action::ReplaceStore { from, to, cause, .. }, Some(group)) => {
-                    self.count_replacement(self.request(group, from, cause, 0), to);
-                }
-                (&Action::ReplaceShard { from, to, cause, .. }, Some(group)) => {
-                    self.count_replacement(self.shard_request(group, from, cause, 0), to);
+                (&Action::ReplaceStore { kind, from, to, cause, .. }, Some(group)) => {
+                    self.count_replacement(self.request(group, kind, from, cause, 0), to);
                 }
                 (Action::MoveGroup { to, .. }, Some(group)) => self.count_handover(group.owner, *to),
                 _ => {}
@@ -221,9 +223,20 @@ impl<'a> Pass<'a> {
         self.nodes.get(&node).copied().unwrap_or_default()
     }
 
-    /// Returns the groups on `node` whose failure domain lets replicas and shards move to other nodes.
-    pub fn movable_groups(&self, node: NodeId) -> impl Iterator<Item = (&'a Name, &'a Group)> + use<'a> {
-        self.state.catalog().stored_groups_of(node).filter(|(_, group)| group.spans_nodes())
+    /// Returns the regular stores of `node` that other nodes could replace, each with the size of its first copyset on `node`. The
+    /// smallest is first.
+    pub fn places_on(&self, node: NodeId) -> Vec<Place<'a>> {
+        let catalog = self.state.catalog();
+        let groups = catalog.stored_groups_of(node).filter(|(_, group)| !group.failure_domain.is_device());
+        let of_group = |(name, group): (&'a Name, &'a Group)| {
+            group.store_kinds().filter_map(move |kind| {
+                let bytes = catalog.copyset_bytes(group, kind, group.layout_of(kind).copyset_with(node)?);
+                Some(Place { name, group, kind, bytes })
+            })
+        };
+        let mut places: Vec<_> = groups.flat_map(of_group).collect();
+        places.sort_by_key(|place| place.bytes);
+        places
     }
 
     /// Returns the nodes that match, ordered by id.
@@ -248,8 +261,9 @@ impl<'a> Pass<'a> {
     /// Returns true if `group` has all its replicas and shards, and none of them is moving.
     pub fn is_at_rest(&self, group: &Group) -> bool {
         !group.is_moving()
-            && self.state.placer().complete_replicas(group) == group.policy.replicas
-            && usize::from(self.state.placer().complete_shards(group)) == group.shard_nodes.len()
+            && StoreKind::ALL
+                .into_iter()
+                .all(|kind| self.state.placer().complete_count(group, kind) == group.copyset_size(kind))
     }
 
     /// Returns true if this pass may still choose a move of the group `name`, and the rules would consider it.
@@ -274,31 +288,12 @@ impl<'a> Pass<'a> {
         self.proposed.stuck.insert(name.clone(), reason);
     }
 
-    /// Chooses to replace `from` by `to`, which the rules must permit.
-    pub fn replace(
-        &mut self,
-        name: &'a Name,
-        (from, to): (NodeId, NodeId),
-        cause: MoveCause,
-        reason: String,
-    ) {
-        self.replace_part(
-            name,
-            self.request(&self.state.catalog().groups()[name], from, cause, 0),
-            to,
-            reason,
-        );
-    }
-
     /// Chooses `to` as the destination of `request`, which the rules must permit.
-    pub fn replace_part(&mut self, name: &'a Name, request: Request<'_>, to: NodeId, reason: String) {
-        let (Request { from, cause, .. }, group) = (request, name.clone());
+    pub fn replace(&mut self, name: &'a Name, request: Request<'_>, to: NodeId, reason: String) {
+        let (Request { kind, from, cause, .. }, group) = (request, name.clone());
         let bytes = request.bytes.saturating_sub(request.kept_bytes(to));
         self.count_replacement(request, to);
-        let action = match request.part {
-            Part::Replica => Action::ReplaceStore { group, from, to, cause },
-            Part::Shard => Action::ReplaceShard { group, from, to, cause },
-        };
+        let action = Action::ReplaceStore { group, kind, from, to, cause };
         self.push(
             Some(name),
             Move { action, cause, group: None, from: Some(from), to: Some(to), bytes, reason },
@@ -309,13 +304,14 @@ impl<'a> Pass<'a> {
     pub fn add_copyset(
         &mut self,
         name: &'a Name,
+        kind: StoreKind,
         nodes: Vec<NodeId>,
         cause: MoveCause,
         (from, to): (Option<NodeId>, Option<NodeId>),
         reason: String,
     ) {
         to.into_iter().for_each(|to| self.update(to, |it| it.stored += 1));
-        let action = Action::AddCopyset { group: name.clone(), nodes };
+        let action = Action::AddCopyset { group: name.clone(), kind, nodes };
         self.push(Some(name), Move { action, cause, group: None, from, to, bytes: 0, reason });
     }
 

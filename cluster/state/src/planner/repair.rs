@@ -1,8 +1,8 @@
 //! The moves that are needed: off nodes that are lost, leaving or full, and to the preferred owner.
 
 use super::destination::{Request, Search};
-use super::pass::{NodeView, Pass};
-use crate::{Action, FULL_PERCENT, Group, Intent, MoveCause, Name, NodeId, StoreRole};
+use super::pass::{NodeView, Pass, Place};
+use crate::{Action, FULL_PERCENT, Group, Intent, MoveCause, Name, NodeId, StoreKind};
 
 /// The utilisation up to which a node takes replicas that could stay elsewhere, in percent. The distance to
 /// [`FULL_PERCENT`] keeps them from being moved on at once.
@@ -21,33 +21,33 @@ impl<'a> Pass<'a> {
         let mut endangered = Vec::new();
         for node in self.nodes_where(|_, view| !view.is_working && view.stored > 0) {
             let Some(is_overdue) = self.is_lost(node) else { continue };
-            for (name, group) in
-                self.movable_groups(node).filter(|(_, it)| it.layout.regular_store(node).is_some())
-            {
-                let complete = state.placer().complete_replicas(group);
-                if is_overdue || complete <= 1 {
-                    endangered.push((complete, name, node));
+            for Place { name, group, kind, .. } in self.places_on(node) {
+                let redundancy = state.placer().redundancy_left(group, kind);
+                if is_overdue || redundancy.is_none_or(|left| left == 0) {
+                    endangered.push((redundancy, kind, name, node));
                 }
             }
         }
         endangered.sort_unstable();
-        for (_, name, node) in endangered {
+        for (_, kind, name, node) in endangered {
             let group = &state.catalog().groups()[name];
-            let position = group.layout.copyset_with(node).expect("the node has a regular store");
-            let present = group.layout.copyset(position).filter(|store| self.is_present(store)).count();
-            // The replica of a copyset without data needs no source.
-            if present == 0 && (position == 0 || self.request(group, node, MoveCause::Heal, 0).bytes > 0) {
-                self.mark_stuck(name, "no other replica is available");
-                continue;
+            let (layout, mut request) =
+                (group.layout_of(kind), self.request(group, kind, node, MoveCause::Heal, FULL_PERCENT));
+            let position = layout.copyset_with(node).expect("the node has a regular store");
+            let present = layout.copyset(position).filter(|store| self.is_present(store)).count();
+            if kind == StoreKind::Replicas {
+                // The replica of a copyset without data needs no source.
+                if present == 0 && (position == 0 || request.bytes > 0) {
+                    self.mark_stuck(name, "no other replica is available");
+                    continue;
+                }
+                // Writes are stalled until the group has its minimum again.
+                request.may_wait = present >= group.policy.min_replicas.into();
             }
-            let is_queued =
-                |intent: &Intent| matches!(intent.action, Action::ReplaceStore { from, .. } if from == node);
+            let is_queued = |intent: &Intent| matches!(intent.action, Action::ReplaceStore { from, kind: queued, .. } if (from, queued) == (node, kind));
             if !self.may_change(name) || state.intents.of_group(name).any(is_queued) {
                 continue;
             }
-            // Writes are stalled until the group has its minimum again.
-            let may_wait = present >= group.policy.min_replicas.into();
-            let request = Request { may_wait, ..self.request(group, node, MoveCause::Heal, FULL_PERCENT) };
             self.evacuate(name, request, self.loss_reason(node));
         }
     }
@@ -60,7 +60,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Returns whether all replicas of a node that is not working must be healed, or only those of groups without
+    /// Returns whether all stores of a node that is not working must be healed, or only those of groups without
     /// redundancy; or `None` if none may be healed yet.
     pub fn is_lost(&self, node: NodeId) -> Option<bool> {
         // The destination of a queued move may have left the cluster.
@@ -76,14 +76,15 @@ impl<'a> Pass<'a> {
             .then_some(is_final || elapsed_ms >= settings.grace_ms)
     }
 
-    /// Finds a place for a replica that must leave its node.
+    /// Finds a place for a replica or a shard that must leave its node.
     pub fn evacuate(&mut self, name: &'a Name, request: Request<'a>, reason: String) {
-        let Request { group, from, cause, .. } = request;
-        let store = group.layout.regular_store(from).expect("the node has a regular store");
+        let Request { group, kind, from, cause, .. } = request;
+        let layout = group.layout_of(kind);
+        let store = layout.regular_store(from).expect("the node has a regular store");
         // A store that is leaving still has most of the data.
-        let mut sources = group.layout.moves_to(store.number).map(|(_, source)| source.node);
+        let mut sources = layout.moves_to(store.number).map(|(_, source)| source.node);
         let former = sources.find(|node| *node != from && self.can_take_back(request, *node));
-        let needs_key = self.state.master_keys.needs_key_holder(group, from);
+        let needs_key = kind == StoreKind::Replicas && self.state.master_keys.needs_key_holder(group, from);
         let mut search =
             former.map_or_else(|| self.search(Request { needs_key, ..request }, |_| true), Search::Found);
         if needs_key && matches!(search, Search::NoDomain | Search::NoSpace) {
@@ -95,30 +96,40 @@ impl<'a> Pass<'a> {
         if search == Search::NoSpace {
             search = self.search_spanning(request);
         }
-        match search {
-            Search::Found(to) => self.replace(name, (from, to), cause, reason),
-            Search::Busy => {}
-            Search::NoSpace => self.mark_stuck(name, "no suitable node has enough free space"),
-            Search::NoDomain => {
-                self.mark_stuck(name, "no further node is available in a suitable failure domain")
+        let obstacle = match (search, kind) {
+            (Search::Found(to), _) => return self.replace(name, request, to, reason),
+            (Search::Busy, _) => return,
+            (Search::NoSpace, StoreKind::Replicas) => "no suitable node has enough free space",
+            (Search::NoSpace, StoreKind::Shards) => "no suitable node has enough free space for its shard",
+            (Search::NoDomain, StoreKind::Replicas) => {
+                "no further node is available in a suitable failure domain"
             }
-        }
+            (Search::NoDomain, StoreKind::Shards) => "no further failure domain is available for its shard",
+        };
+        self.mark_stuck(name, obstacle);
     }
 
-    pub fn can_take_back(&self, request: Request<'_>, node: NodeId) -> bool {
+    /// Returns each layout of the groups whose data is moving.
+    fn moving_layouts(&self) -> impl Iterator<Item = (&'a Name, &'a Group, StoreKind)> + use<'a> {
+        let groups = self.state.catalog().moving_groups();
+        groups.flat_map(|(name, group)| group.store_kinds().map(move |kind| (name, group, kind)))
+    }
+
+    fn can_take_back(&self, request: Request<'_>, node: NodeId) -> bool {
         let view = self.node(node);
         view.is_eligible && view.free_bytes(HEAL_PERCENT) >= request.bytes && self.is_permitted(request, node)
     }
 
-    /// Gives a replica back to a node that was replaced, if it has returned before half of it was rebuilt.
+    /// Gives its place back to a node that was replaced, if it has returned before half of its data was rebuilt.
     pub fn swap_back(&mut self) {
         let state = self.state;
-        for (name, group) in state.catalog().moving_groups() {
-            for store in group.layout.copyset(0).filter(|_| group.layout.copysets.len() == 1) {
-                let (from, mut moves) = (store.node, group.layout.moves_to(store.number));
+        for (name, group, kind) in self.moving_layouts() {
+            let layout = group.layout_of(kind);
+            for store in layout.copyset(0).filter(|_| layout.copysets.len() == 1) {
+                let (from, mut moves) = (store.node, layout.moves_to(store.number));
                 // A second source means that the replica has moved twice, so the first may have little.
                 let (Some((earlier, former)), None) = (moves.next(), moves.next()) else { continue };
-                let request = self.request(group, from, MoveCause::Return, FULL_PERCENT);
+                let request = self.request(group, kind, from, MoveCause::Return, FULL_PERCENT);
                 if earlier.cause == MoveCause::Heal
                     && group.usage.rebuild_bytes >= earlier.bytes.div_ceil(2)
                     && former.other_nodes.is_empty()
@@ -127,7 +138,7 @@ impl<'a> Pass<'a> {
                     && self.can_take_back(request, former.node)
                 {
                     let reason = format!("node {} has returned", state.membership().node_name(former.node));
-                    self.replace(name, (from, former.node), MoveCause::Return, reason);
+                    self.replace(name, request, former.node, reason);
                 }
             }
         }
@@ -136,17 +147,13 @@ impl<'a> Pass<'a> {
     /// Replaces each store that has chunks on a disk which its node has given away, once that node works.
     pub fn gather_stores(&mut self) {
         let state = self.state;
-        for (name, group) in state.catalog().moving_groups() {
-            let split = group
-                .layout
-                .stores
-                .iter()
-                .filter(|it| it.role == StoreRole::Regular && !it.other_nodes.is_empty());
+        for (name, group, kind) in self.moving_layouts() {
+            let split = group.layout_of(kind).regular().filter(|it| !it.other_nodes.is_empty());
             for node in split.map(|store| store.node) {
-                let request = self.request(group, node, MoveCause::Drain, HEAL_PERCENT);
+                let request = self.request(group, kind, node, MoveCause::Drain, HEAL_PERCENT);
                 if self.node(node).is_eligible && self.is_idle(name) && self.is_permitted(request, node) {
                     let reason = format!("node {} has given a disk away", state.membership().node_name(node));
-                    self.replace_part(name, request, node, reason);
+                    self.replace(name, request, node, reason);
                 }
             }
         }
@@ -184,7 +191,7 @@ impl<'a> Pass<'a> {
                 .groups_of(node)
                 .filter(|(_, group)| !state.master_keys().can_open(node, group))
             {
-                if self.node(node).intents >= HANDOVERS_MAX || !group.spans_nodes() || !self.is_idle(name) {
+                if self.node(node).intents >= HANDOVERS_MAX || !self.is_idle(name) {
                     continue;
                 }
                 let reason = format!("node {} lacks its master key", state.membership().node_name(node));
@@ -209,11 +216,11 @@ impl<'a> Pass<'a> {
         replica_nodes.sort_by_key(|node| (self.node(*node).is_working, *node != group.owner));
         for from in replica_nodes {
             let cause = if self.node(from).is_working { MoveCause::Drain } else { MoveCause::Heal };
-            let request = self.request(group, from, cause, HEAL_PERCENT);
+            let request = self.request(group, StoreKind::Replicas, from, cause, HEAL_PERCENT);
             let request = Request { needs_key: true, may_wait: false, ..request };
             if let Search::Found(to) = self.search(request, |_| true) {
                 self.update(group.owner, |it| it.intents += 1);
-                return self.replace(name, (from, to), cause, reason);
+                return self.replace(name, request, to, reason);
             }
         }
     }
@@ -224,39 +231,26 @@ impl<'a> Pass<'a> {
         group.layout.regular_store(node).is_none_or(|store| lagging >> store.number & 1 == 1)
     }
 
-    /// Moves the replicas off the nodes that are being drained.
+    /// Moves the replicas and shards off the nodes that are being drained.
     pub fn drain(&mut self) {
         let state = self.state;
         let is_draining = |node| state.membership().nodes().get(&node).is_some_and(|it| it.draining);
         for node in self.nodes_where(|node, view| view.is_working && view.stored > 0 && is_draining(node)) {
             let reason = format!("node {} is being drained", state.membership().node_name(node));
             // The largest first, while there is still a node on which it fits.
-            for (_, name, group) in self.replicas_on(node).into_iter().rev() {
+            for Place { name, group, kind, .. } in self.places_on(node).into_iter().rev() {
                 if self.is_idle(name) {
                     self.evacuate(
                         name,
-                        self.request(group, node, MoveCause::Drain, FULL_PERCENT),
+                        self.request(group, kind, node, MoveCause::Drain, FULL_PERCENT),
                         reason.clone(),
                     );
                 }
             }
-            self.drain_shards(node, &reason);
         }
     }
 
-    /// Returns the groups of which `node` takes new chunks, with the size of their first copyset on it in bytes, the
-    /// smallest first.
-    pub fn replicas_on(&self, node: NodeId) -> Vec<(u64, &'a Name, &'a Group)> {
-        let writable =
-            self.movable_groups(node).filter(|(_, group)| group.layout.regular_store(node).is_some());
-        let mut replicas: Vec<_> = writable
-            .map(|(name, it)| (self.request(it, node, MoveCause::Drain, 0).bytes, name, it))
-            .collect();
-        replicas.sort_by_key(|(bytes, ..)| *bytes);
-        replicas
-    }
-
-    /// Moves replicas off full nodes, and gives the groups that fit nowhere else a further copyset.
+    /// Moves replicas and shards off full nodes, and gives the groups that fit nowhere else a further copyset.
     pub fn relieve(&mut self) {
         let state = self.state;
         let lowest = self.eligible().next().map(|(_, view)| view.load.percent());
@@ -271,45 +265,49 @@ impl<'a> Pass<'a> {
             let load = self.node(node).load;
             let reason = format!("node {} is {} % full", state.membership().node_name(node), load.percent());
             let mut excess_bytes = load.bytes.saturating_sub(load.bytes_at(FULL_PERCENT));
-            let mut replicas = self.replicas_on(node);
-            // A replica that is still arriving spills to a further copyset, which moves no data twice.
-            let is_arriving = |(_, _, group): &mut (u64, &Name, &Group)| {
-                group.layout.stores_on(node) & group.layout.receiving_stores() != 0
+            let mut places = self.places_on(node);
+            // Data that is still arriving spills to a further copyset, which moves no data twice.
+            let is_arriving = |place: &mut Place<'_>| {
+                let layout = place.group.layout_of(place.kind);
+                layout.stores_on(node) & layout.receiving_stores() != 0
             };
-            for (bytes, name, group) in replicas.extract_if(.., is_arriving).collect::<Vec<_>>() {
-                excess_bytes = excess_bytes.saturating_sub(bytes);
-                self.add_copyset_if_needed(name, group, node, &reason);
+            for place in places.extract_if(.., is_arriving).collect::<Vec<_>>() {
+                excess_bytes = excess_bytes.saturating_sub(place.bytes);
+                self.add_copyset_if_needed(place, node, &reason);
             }
-            excess_bytes = self.relieve_shards(node, excess_bytes, &reason);
-            order_by_fit(&mut replicas, excess_bytes);
-            replicas.sort_by_key(|(bytes, _, group)| (*bytes == 0, group.preferred_owner() == Some(node)));
+            order_by_fit(&mut places, excess_bytes);
+            places.sort_by_key(|it| {
+                (it.bytes == 0, it.kind == StoreKind::Replicas && it.group.preferred_owner() == Some(node))
+            });
             let mut immovable = Vec::new();
-            for (bytes, name, group) in replicas {
+            for place @ Place { name, group, kind, bytes } in places {
                 if excess_bytes == 0 {
                     break;
                 }
-                match self.search(self.request(group, node, MoveCause::Full, SPARE_PERCENT), |_| true) {
+                let request = self.request(group, kind, node, MoveCause::Full, SPARE_PERCENT);
+                match self.search(request, |_| true) {
                     Search::Found(to) if self.is_idle(name) => {
-                        self.replace(name, (node, to), MoveCause::Full, reason.clone());
+                        self.replace(name, request, to, reason.clone())
                     }
                     Search::Found(_) | Search::Busy => {}
                     Search::NoSpace | Search::NoDomain => {
-                        immovable.push((name, group));
+                        immovable.push(place);
                         continue;
                     }
                 }
                 excess_bytes = excess_bytes.saturating_sub(bytes);
             }
-            for (name, group) in immovable.into_iter().filter(|_| excess_bytes > 0) {
-                self.add_copyset_if_needed(name, group, node, &reason);
+            for place in immovable.into_iter().filter(|_| excess_bytes > 0) {
+                self.add_copyset_if_needed(place, node, &reason);
             }
         }
     }
 
     /// Gives a group that is on the full `node` a further copyset, unless one without `node` has space for new chunks and for
     /// the data that does not fit on `node`.
-    fn add_copyset_if_needed(&mut self, name: &'a Name, group: &'a Group, node: NodeId, reason: &str) {
-        let (layout, load) = (&group.layout, self.node(node).load);
+    fn add_copyset_if_needed(&mut self, place: Place<'a>, node: NodeId, reason: &str) {
+        let Place { name, group, kind, .. } = place;
+        let (layout, load) = (group.layout_of(kind), self.node(node).load);
         let percent_max = relief_percent(load.percent());
         let copysets: Vec<Vec<_>> =
             (0..layout.copysets.len()).map(|at| layout.copyset_nodes(at).collect()).collect();
@@ -323,7 +321,7 @@ impl<'a> Pass<'a> {
         let relief =
             |nodes: &&Vec<NodeId>| self.room_bytes(nodes.iter().filter(|it| !base.contains(it)), percent_max);
         let overflow_bytes = load.bytes.saturating_sub(load.bytes_at(HEAL_PERCENT));
-        let needed_bytes = overflow_bytes.min(self.state.catalog().share_bytes(group, node));
+        let needed_bytes = overflow_bytes.min(self.state.catalog().share_bytes(group, kind, node));
         if without.iter().map(relief).fold(0, u64::saturating_add) > needed_bytes || !self.may_change(name) {
             return;
         }
@@ -335,11 +333,11 @@ impl<'a> Pass<'a> {
         let is_new = |other: NodeId| layout.regular_store(other).is_none();
         let first_open = match copysets.iter().any(is_open) {
             true => None,
-            false => self.copyset_without(group, base, node, |_| true).filter(is_open),
+            false => self.copyset_without(place, base, node, |_| true).filter(is_open),
         };
-        if let Some(nodes) = first_open.or_else(|| self.copyset_without(group, base, node, is_new)) {
+        if let Some(nodes) = first_open.or_else(|| self.copyset_without(place, base, node, is_new)) {
             let to = nodes[base.iter().position(|other| *other == node).expect("the copyset has the node")];
-            self.add_copyset(name, nodes, MoveCause::Full, (Some(node), Some(to)), reason.to_owned());
+            self.add_copyset(name, kind, nodes, MoveCause::Full, (Some(node), Some(to)), reason.to_owned());
         }
     }
 
@@ -347,7 +345,7 @@ impl<'a> Pass<'a> {
     /// nodes are replaced too, if possible. The copyset would otherwise be as full as they are.
     fn copyset_without(
         &self,
-        group: &Group,
+        Place { group, kind, .. }: Place<'_>,
         base: &[NodeId],
         node: NodeId,
         accepts: impl Fn(NodeId) -> bool,
@@ -362,7 +360,7 @@ impl<'a> Pass<'a> {
                 changed[at] = *other;
                 view.free_bytes(percent_max) > 0
                     && (base[at] != node || accepts(*other))
-                    && self.state.placer().with_copyset(group, &changed).is_ok()
+                    && self.state.placer().with_copyset(group, kind, &changed).is_ok()
             };
             let found = self.eligible().find(fits).map(|(other, _)| other);
             match found {
@@ -391,7 +389,7 @@ impl<'a> Pass<'a> {
             else {
                 continue;
             };
-            if !group.spans_nodes()
+            if !group.admits(to)
                 || !self.may_optimise(name, group)
                 || self.node(group.owner).intents >= self.settings.moves_per_node
             {
@@ -411,14 +409,14 @@ impl<'a> Pass<'a> {
             let view = self.node(to);
             let is_busy = view.receiving.ahead_of(MoveCause::Locality) >= self.settings.moves_per_node;
             let free_bytes = view.free_bytes(SPARE_PERCENT).saturating_sub(view.load.draining_bytes);
-            let is_possible = |from: &NodeId| {
-                let request = self.request(group, *from, MoveCause::Locality, SPARE_PERCENT);
-                request.bytes < free_bytes && self.is_permitted(request, to)
-            };
-            let mut replica_nodes = [group.owner].into_iter().chain(group.replica_nodes());
-            if let Some(from) = replica_nodes.find(is_possible).filter(|_| !is_busy && self.is_at_rest(group))
-            {
-                self.replace(name, (from, to), MoveCause::Locality, reason);
+            let request =
+                |from| self.request(group, StoreKind::Replicas, from, MoveCause::Locality, SPARE_PERCENT);
+            let is_possible =
+                |request: &Request<'_>| request.bytes < free_bytes && self.is_permitted(*request, to);
+            let possible =
+                [group.owner].into_iter().chain(group.replica_nodes()).map(request).find(is_possible);
+            if let Some(request) = possible.filter(|_| !is_busy && self.is_at_rest(group)) {
+                self.replace(name, request, to, reason);
             }
         }
     }
@@ -435,9 +433,10 @@ fn relief_percent(percent: u64) -> u64 {
     percent.saturating_sub(5).clamp(SPARE_PERCENT, HEAL_PERCENT)
 }
 
-/// Orders `replicas`, which are sorted by size, by how well they shed `bytes`: first those that do not exceed it,
-/// the largest first, then the others.
-pub(super) fn order_by_fit(replicas: &mut [(u64, &Name, &Group)], bytes: u64) {
-    let fitting = replicas.partition_point(|(size, ..)| *size <= bytes);
-    replicas[..fitting].reverse();
+/// Orders `places`, which are sorted by size, by how well they shed `bytes`: first those that do not exceed it, the largest
+/// first, then the others. Shards come before replicas, because no owner moves with them.
+pub(super) fn order_by_fit(places: &mut [Place<'_>], bytes: u64) {
+    let fitting = places.partition_point(|place| place.bytes <= bytes);
+    places[..fitting].reverse();
+    places.sort_by_key(|place| place.kind == StoreKind::Replicas);
 }

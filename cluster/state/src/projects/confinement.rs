@@ -203,13 +203,11 @@ impl Tenancy<'_> {
             | Action::Project { .. }
             | Action::RaiseClusterVersion { .. }
             | Action::Recovery(_)
-            | Action::ReleaseShards { .. }
             | Action::RemoveDevice { .. }
             | Action::ReopenDevice { .. }
             | Action::ReopenVolume { .. }
             | Action::ReplaceStore { .. }
             | Action::ReplaceNode { .. }
-            | Action::ReplaceShard { .. }
             | Action::Report(_)
             | Action::ReportOperation { .. }
             | Action::RevokeJoinToken { .. }

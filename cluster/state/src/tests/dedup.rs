@@ -79,8 +79,8 @@ fn domains_have_separate_stores_and_that_of_a_local_group_is_on_its_node() {
     perform(&mut state, N2, Action::CreateVolume(NewVolume { dedup, ..volume_in_domain("b", "device") }));
     assert_eq!(maintain(&mut state), 2);
     let (store_name, other) = state.catalog().block_store_of(&name("b")).unwrap();
-    assert_eq!((store_name, other.owner, other.spans_nodes()), (&name("dedup.other"), N2, false));
-    assert!(store(&state).spans_nodes());
+    assert_eq!((store_name, other.owner, other.failure_domain.is_device()), (&name("dedup.other"), N2, true));
+    assert!(!store(&state).failure_domain.is_device());
 }
 
 #[test]

@@ -68,7 +68,7 @@ fn defaults_follow_the_number_of_storage_nodes() {
         propose(&mut state, NodeId(nodes), change).unwrap();
         finish_all(&mut state);
         let db = group(&state, "db");
-        assert_eq!((db.spans_nodes(), db.policy.replicas, db.policy.min_replicas), expected);
+        assert_eq!((!db.failure_domain.is_device(), db.policy.replicas, db.policy.min_replicas), expected);
         assert_eq!(db.owner, NodeId(nodes));
     }
 }
@@ -311,13 +311,13 @@ fn move_needs_a_live_replica_node_when_it_commits() {
 }
 
 #[test]
-fn only_a_change_of_placement_displaces_waiting_intents() {
+fn only_a_change_of_the_owner_displaces_waiting_intents() {
     let changes = [
-        (Action::MoveGroup { group: name("db"), to: N3 }, 1),
-        (set(Some(2), None, None), 1),
-        (Action::RenameGroup { group: name("db"), to: name("other") }, 0),
+        (Action::MoveGroup { group: name("db"), to: N3 }, 1, 2),
+        (set(Some(2), None, None), 0, 3),
+        (Action::RenameGroup { group: name("db"), to: name("other") }, 0, 2),
     ];
-    for (change, expected) in changes {
+    for (change, displaced_count, volumes) in changes {
         let mut state = cluster_with_db(3);
         for action in [create("db/first"), change, create("db/waiting")] {
             submit(&mut state, N2, action).unwrap();
@@ -325,7 +325,11 @@ fn only_a_change_of_placement_displaces_waiting_intents() {
         let events = finish_all(&mut state);
         let displaced =
             events.iter().filter(|it| matches!(it, Event::IntentEnded { is_displaced: true, .. }));
-        assert_eq!((displaced.count(), state.catalog().volumes().len()), (expected, 2), "{events:?}");
+        assert_eq!(
+            (displaced.count(), state.catalog().volumes().len()),
+            (displaced_count, volumes),
+            "{events:?}"
+        );
     }
 }
 
@@ -336,7 +340,7 @@ fn former_single_node_group_is_replicated_and_lowered_again() {
     let revision = state.history().revision();
     perform(&mut state, N1, set(Some(3), None, None));
     let db = group(&state, "db").clone();
-    assert_eq!((&db.first_copyset()[..], db.policy.min_replicas, db.epoch), (&[N2, N1, N3][..], 2, 3));
+    assert_eq!((&db.first_copyset()[..], db.policy.min_replicas, db.epoch), (&[N2, N1, N3][..], 2, 2));
     assert!(db.revision > revision);
 
     perform(&mut state, N1, Action::MoveGroup { group: name("db"), to: N3 });

@@ -100,7 +100,7 @@ fn import_reserves_the_name_of_its_group() {
         assert_eq!(refusal(&mut state, action), ApiErrorKind::InUse);
     }
     perform(&mut state, N2, create.in_import(1));
-    assert!(state.catalog().groups()[&name("db")].spans_nodes());
+    assert!(!state.catalog().groups()[&name("db")].failure_domain.is_device());
 }
 
 #[test]

@@ -31,8 +31,13 @@ fn db(state: &State) -> &Group {
     &state.catalog().groups()[&name("db")]
 }
 
-fn draining(shards: &[DrainingShard]) -> Vec<(NodeId, u8)> {
-    shards.iter().map(|it| (it.node, it.index)).collect()
+/// Returns the nodes of the copyset of the shards, and those of the stores that are leaving.
+fn shard_nodes(state: &State) -> (Vec<NodeId>, Vec<NodeId>) {
+    let layout = &db(state).shard_layout;
+    (
+        layout.copyset_nodes(0).collect(),
+        layout.stores.iter().filter(|it| it.is_leaving()).map(|it| it.node).collect(),
+    )
 }
 
 /// Has the owner report the stores in the bit mask `stores` as vacated.
@@ -73,7 +78,13 @@ fn mirrored_group_spreads_and_its_node_deletes_only_the_store_that_left() {
 fn replacing_a_node_keeps_the_other_store_that_leaves_it() {
     let mut state = cluster("2");
     perform(&mut state, N1, set("node", ""));
-    let replace = |to| Action::ReplaceStore { group: name("db"), from: N1, to, cause: MoveCause::Drain };
+    let replace = |to| Action::ReplaceStore {
+        kind: StoreKind::Replicas,
+        group: name("db"),
+        from: N1,
+        to,
+        cause: MoveCause::Drain,
+    };
     perform(&mut state, N1, replace(N4));
     assert_eq!(db(&state).leaving(), [(N1, 0), (N1, 1)]);
     report_vacated(&mut state, 0b1);
@@ -95,7 +106,13 @@ fn group_gathers_on_its_owner_and_then_stays_there() {
         [[0, 1, 2]],
         "the stores that were leaving still have the data"
     );
-    let replace = Action::ReplaceStore { group: name("db"), from: N1, to: N4, cause: MoveCause::Balance };
+    let replace = Action::ReplaceStore {
+        kind: StoreKind::Replicas,
+        group: name("db"),
+        from: N1,
+        to: N4,
+        cause: MoveCause::Balance,
+    };
     assert!(refusal(&mut state, replace).contains("all its data is on node n1"));
 
     assert!(state.complete_rebuilds() && db(&state).nodes().eq([N1]));
@@ -149,22 +166,14 @@ fn replica_count_on_one_node_follows_its_devices() {
 #[test]
 fn shards_follow_the_failure_domain() {
     let mut state = cluster("2+1");
-    assert_eq!(db(&state).shard_nodes, [N1; 3]);
+    assert_eq!(shard_nodes(&state), (vec![N1; 3], vec![]));
     perform(&mut state, N1, set("node", ""));
-    let group = db(&state);
-    assert_eq!(
-        (&group.shard_nodes[..], draining(&group.draining_shards)),
-        (&[N1, N2, N3][..], vec![(N1, 1), (N1, 2)])
-    );
+    assert_eq!(shard_nodes(&state), (vec![N1, N2, N3], vec![N1; 2]));
     assert!(state.complete_rebuilds() && !db(&state).is_moving());
 
     perform(&mut state, N1, set("device", ""));
-    let group = db(&state);
-    assert_eq!(
-        (&group.shard_nodes[..], draining(&group.draining_shards)),
-        (&[N1; 3][..], vec![(N2, 1), (N3, 2)])
-    );
-    assert_eq!(group.first_copyset(), [N1; 2]);
+    assert_eq!(shard_nodes(&state), (vec![N1; 3], vec![N2, N3]));
+    assert_eq!(db(&state).first_copyset(), [N1; 2]);
 }
 
 #[test]

@@ -12,38 +12,42 @@ use crate::*;
 
 const NODES: u64 = 5;
 
-/// The owner of a group, its incarnation, the replica counts and the failure domain.
-type Ownership = (NodeId, Option<u64>, (u8, u8), FailureDomain);
+/// The owner of a group, and its incarnation.
+type Ownership = (NodeId, Option<u64>);
 
 struct Bench {
     state: State,
     rng: TestRng,
     last_number: u64,
     prepared: BTreeMap<NodeId, Change>,
-    /// The stores and shard indexes of which each node may have chunks: see [`indexes`].
+    /// The stores of which each node may have chunks: see [`stores_on`].
     chunks: BTreeMap<(NodeId, GroupId), u128>,
-    /// The only owner, incarnation and policy that each epoch of a group may have.
+    /// The only owner and incarnation that each epoch of a group may have.
     ownerships: BTreeMap<(GroupId, u64), Ownership>,
     /// The situations that were reached.
     seen: BTreeSet<&'static str>,
 }
 
-/// Returns the shard indexes that belong on `node` in the upper 64 bits, and its stores in the lower ones.
-fn indexes(group: &Group, node: NodeId) -> u128 {
-    u128::from(group.shard_indexes(node)) << 64 | u128::from(group.layout.stores_on(node))
+/// Returns the stores for shards of `node` in the upper 64 bits, and those for replicas in the lower ones.
+fn stores_on(group: &Group, node: NodeId) -> u128 {
+    u128::from(group.shard_layout.stores_on(node)) << 64 | u128::from(group.layout.stores_on(node))
 }
 
 /// Checks the change of a group's layout from `before` to `after` in `state`.
-fn verify_layout_change(state: &State, before: &Group, after: &Group) {
-    let (old, new) = (&before.layout, &after.layout);
-    assert!(old.version <= new.version);
-    assert!(old.has_stores_of(new) || (old.version < new.version && before.revision < after.revision));
+fn verify_layout_change(state: &State, before: &Group, after: &Group, kind: StoreKind) {
+    let (old, new) = (before.layout_of(kind), after.layout_of(kind));
+    let (old_version, new_version) = (before.layout.version, after.layout.version);
+    assert!(old_version <= new_version);
+    let rules =
+        |it: &Group| (Policy { compression: Compression::None, ..it.policy }, it.failure_domain.clone());
+    let is_unchanged = old.has_stores_of(new) && rules(before) == rules(after);
+    assert!(is_unchanged || (old_version < new_version && before.revision < after.revision));
     let is_gone = |node| state.membership().nodes().get(&node).is_none_or(|it| it.abandoned);
     for store in &old.stores {
         match new.store(store.number) {
             None => assert!(store.is_leaving() || store.nodes().all(is_gone), "{store:?} was dropped"),
             Some(now) if now.is_leaving() && !store.is_leaving() => {
-                assert!(matches!(now.role, StoreRole::Leaving { since } if since > old.version));
+                assert!(matches!(now.role, StoreRole::Leaving { since } if since > old_version));
             }
             Some(now) => assert_eq!(now.joined, store.joined),
         }
@@ -84,37 +88,34 @@ impl Bench {
             events.iter().any(|it| matches!(it, Event::GroupsReassigned { groups } if groups.contains(&id)))
         };
         for group in state.catalog().groups().values().filter(|group| group.has_lanes()) {
-            let ownership = (
-                group.owner,
-                state.membership().incarnation_of(group.owner),
-                (group.policy.replicas, group.policy.min_replicas),
-                group.failure_domain.clone(),
-            );
-            assert_eq!(
-                *self.ownerships.entry((group.id, group.epoch)).or_insert(ownership.clone()),
-                ownership
-            );
+            let ownership = (group.owner, state.membership().incarnation_of(group.owner));
+            assert_eq!(*self.ownerships.entry((group.id, group.epoch)).or_insert(ownership), ownership);
             let earlier = before.catalog().group_by_id(group.id).map(|(_, group)| group.epoch);
             assert!(earlier <= Some(group.epoch) && (earlier == Some(group.epoch) || is_named(group.id)));
             let has_candidate =
                 group.replica_nodes().any(|node| state.membership().incarnation_of(node).is_some());
             assert_eq!(state.membership().has_live_owner(group), has_candidate);
-            for nodes in group.all_copysets().into_iter().filter(|_| group.spans_nodes()) {
-                let members =
-                    nodes.iter().map(|node| &state.membership().nodes()[node]).filter(|it| !it.removed);
-                let domains: Vec<_> = members.map(|node| group.failure_domain.of(node).unwrap()).collect();
-                assert_eq!(BTreeSet::from_iter(&domains).len(), domains.len());
+            for layout in group.layouts() {
+                for position in (0..layout.copysets.len()).filter(|_| !group.failure_domain.is_device()) {
+                    let nodes = layout.copyset_nodes(position).map(|node| &state.membership().nodes()[&node]);
+                    let domains: Vec<_> = nodes
+                        .filter(|it| !it.removed)
+                        .map(|node| group.failure_domain.of(node).unwrap())
+                        .collect();
+                    assert_eq!(BTreeSet::from_iter(&domains).len(), domains.len());
+                }
+                assert_eq!(BTreeSet::from_iter(layout.copyset_masks()).len(), layout.copysets.len());
             }
-            assert_eq!(BTreeSet::from_iter(group.layout.copyset_masks()).len(), group.layout.copysets.len());
             if let Some((_, earlier)) = before.catalog().group_by_id(group.id) {
-                verify_layout_change(state, earlier, group);
-                assert!(earlier.layout.has_stores_of(&group.layout) || is_named(group.id));
+                StoreKind::ALL.into_iter().for_each(|kind| verify_layout_change(state, earlier, group, kind));
+                assert!(earlier.has_placement_of(group) || is_named(group.id));
                 let is_split = |it: &Store| !it.other_nodes.is_empty();
                 let has_heir =
                     |it: &Store| earlier.layout.store(it.number).is_some_and(|old| old.node != it.node);
                 let situations = [
                     ("spare", group.layout.spares().next().is_some()),
                     ("split store", group.layout.stores.iter().any(is_split)),
+                    ("wide stripes", group.shard_layout.copysets.len() > 1),
                     ("heir", group.layout.stores.iter().any(has_heir)),
                     ("merged copysets", group.layout.copysets.len() < earlier.layout.copysets.len()),
                 ];
@@ -122,14 +123,14 @@ impl Bench {
             }
             for node in group.nodes() {
                 let former = self.chunks.entry((node, group.id)).or_default();
-                *former |= indexes(group, node);
+                *former |= stores_on(group, node);
             }
             if let Some((_, earlier)) = before
                 .catalog()
                 .group_by_id(group.id)
-                .filter(|(_, it)| it.spans_nodes() != group.spans_nodes())
+                .filter(|(_, it)| it.failure_domain.is_device() != group.failure_domain.is_device())
             {
-                self.seen.insert(if earlier.spans_nodes() { "gathered" } else { "spread" });
+                self.seen.insert(if earlier.failure_domain.is_device() { "spread" } else { "gathered" });
             }
         }
         for intent in state.intents().all().values() {
@@ -161,7 +162,7 @@ impl Bench {
                         .state
                         .catalog()
                         .group_by_id(*group)
-                        .map_or(0, |(_, group)| indexes(group, node))
+                        .map_or(0, |(_, group)| stores_on(group, node))
                     {
                         0 => self.chunks.remove(&(node, *group)),
                         kept => self.chunks.insert((node, *group), kept),
@@ -225,13 +226,14 @@ impl Bench {
             }
             15..=18 => {
                 let cause = [MoveCause::Heal, MoveCause::Locality, MoveCause::Balance][usize::from(index)];
-                Action::ReplaceStore { group, from: other, to: node, cause }
+                Action::ReplaceStore { kind: StoreKind::Replicas, group, from: other, to: node, cause }
             }
-            19..=21 => {
-                let count = self.state.catalog().groups().get(&group).map_or(1, |it| it.policy.replicas);
+            choice @ (19..=21 | 35) => {
+                let kind = StoreKind::ALL[usize::from(choice == 35)];
+                let count = self.state.catalog().groups().get(&group).map_or(1, |it| it.copyset_size(kind));
                 let nodes =
                     (0..u64::from(count)).map(|at| NodeId(1 + (node.0 + at * other.0) % NODES)).collect();
-                Action::AddCopyset { group, nodes }
+                Action::AddCopyset { group, kind, nodes }
             }
             23 => Action::CreateSnapshot { snapshot, id: None },
             24 | 25 => {
@@ -241,9 +243,8 @@ impl Bench {
             26..=31 => self.action_with_base(volume, group),
             32..=34 => {
                 let cause = [MoveCause::Heal, MoveCause::Drain, MoveCause::Balance][usize::from(index)];
-                Action::ReplaceShard { group, from: other, to: node, cause }
+                Action::ReplaceStore { group, kind: StoreKind::Shards, from: other, to: node, cause }
             }
-            35 => Action::ReleaseShards { group, indexes: self.pick(16) as u32 },
             36 => Action::SetGroupPolicy {
                 group,
                 compression: None,
@@ -271,6 +272,7 @@ impl Bench {
                     bytes,
                     rebuild_bytes,
                     incomplete: stores,
+                    shard_bytes: bytes / 2,
                     further_copyset_bytes,
                     ..GroupUsage::default()
                 };
@@ -283,7 +285,10 @@ impl Bench {
                 }];
                 NodeReport::ReportUsage { capacity_bytes: None, groups }
             }
-            _ => NodeReport::VacateStores { group: name(&text), layout_version, stores, lanes: 1 },
+            _ => {
+                let kind = StoreKind::ALL[usize::from(self.pick(3) == 0)];
+                NodeReport::VacateStores { group: name(&text), kind, layout_version, stores, lanes: 1 }
+            }
         };
         self.propose(group.owner, Change::submit(&self.state, Action::Report(report), Placement::default()));
     }
@@ -409,7 +414,7 @@ fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
                 .state
                 .catalog()
                 .stored_groups_of(node)
-                .map(|(_, it)| ((node, it.id), indexes(it, node)))
+                .map(|(_, it)| ((node, it.id), stores_on(it, node)))
                 .collect();
             assert!(
                 bench.chunks.iter().filter(|((own, _), _)| *own == node).eq(&stored),

@@ -60,12 +60,9 @@ impl<'a> Volume<'a> {
     }
 
     fn declare(&self) {
-        let layout = self.layout.clone();
+        let layout = Layout { min_replicas: self.layout.replicas().min(2), ..self.layout.clone() };
         let coordinator = Rc::new(self.coordinator.clone());
-        self.cluster
-            .node(self.owner)
-            .lanes
-            .declare(KEY, LanePlacement { layout, shards: Vec::new(), min_replicas: 2, coordinator });
+        self.cluster.node(self.owner).lanes.declare(KEY, LanePlacement { layout, coordinator });
     }
 
     /// Gives the place of the store `number` to a new store on `node`, from the next takeover on. Returns the new number.

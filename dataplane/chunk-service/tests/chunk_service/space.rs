@@ -22,10 +22,7 @@ const PIECE_BYTES: u64 = 32 << 10;
 async fn create(cluster: &Cluster, owner: usize) -> impl Disk + use<> {
     let (lanes, key) = (cluster.node(owner).lanes.clone(), LaneKey(owner as u64 + 1));
     let (volume, coordinator) = (VolumeId(uuid::Uuid::max()), Rc::new(LocalCoordinator::default()));
-    lanes.declare(
-        key,
-        LanePlacement { layout: Layout::on_nodes([2]), shards: Vec::new(), min_replicas: 1, coordinator },
-    );
+    lanes.declare(key, LanePlacement { layout: Layout::on_nodes([2]), coordinator });
     lanes.create_volume(key, volume, 64 << 20, Compression::None).await.unwrap();
     lanes.disk(key, volume, 4096).unwrap()
 }

@@ -338,7 +338,10 @@ async fn check_lanes<E: Env, D: Disk>(
             known_stores.get(&key).copied().unwrap_or_else(|| lane_set.pool().stores_of(lane_of(key)));
         // A node may have only shards of the lane.
         let stores = if stores.is_empty() { StoreSet::first(1) } else { stores };
-        lane_set.declare(key, LanePlacement::on_stores(stores, Rc::clone(&coordinator)));
+        // The stripes of a lane that has other nodes too are out of reach.
+        let shard_stores = lane_set.pool().stores_of(lane_of(key).shards());
+        let shard_stores = if stores.len() > 1 { shard_stores } else { StoreSet::EMPTY };
+        lane_set.declare(key, LanePlacement::on_stores(stores, shard_stores, Rc::clone(&coordinator)));
         let known = check_lane(&lane_set, key, report).await;
         walk.insert(key, known);
     }

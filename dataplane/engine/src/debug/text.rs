@@ -14,6 +14,7 @@ use crate::format::lineage::Lineage;
 use crate::format::record::{BlockChecksum, Extent, Record, verify_payload};
 use crate::format::scan::{batch_at, checkpoint_at, record_at};
 use crate::format::store::{Content, DecodeError, Label, Superblock};
+use crate::format::stripe::StripeSource;
 use crate::format::{map_page, relocation_index};
 use crate::ids::{ChecksumSeed, CreationNumber, GRANULE_BYTES, SegmentKind, SnapshotNumber};
 use crate::map::Entry;
@@ -63,12 +64,15 @@ pub(super) fn content(content: &Content) -> String {
     };
     let id = &label.id;
     format!(
-        "{:016x}/{}/{} ({}), replica {}, epoch {}, {state}",
+        "{:016x}/{}/{} ({}), store {}, epoch {}, {state}",
         id.lane.key.0,
         id.lane.index,
         id.segment.0,
         kind(id.kind),
-        chunk_text(id.ordinal, id.creation),
+        match id.kind {
+            SegmentKind::Shard => format!("{}, shard {}", id.ordinal, id.shard_index()),
+            _ => chunk_text(id.ordinal, id.creation),
+        },
         label.epoch.0
     )
 }
@@ -108,7 +112,7 @@ pub fn contents(Label { id, secret, .. }: Label, is_sealed: bool, align: usize, 
                 .map(|(total, items)| (total, format!("batch of {} items", items.len()))),
             SegmentKind::Checkpoint => checkpoint_at(secret, bytes, at, align)
                 .and_then(|(total, state)| Some((total, format!("checkpoint {}", state?.sequence)))),
-            SegmentKind::Shard => Some((bytes.len(), format!("shard {} of a stripe", id.ordinal))),
+            SegmentKind::Shard => Some((bytes.len(), format!("shard {} of a stripe", id.shard_index()))),
         };
         let Some((total, text)) = found else { break };
         line(&mut out, 1, format!("byte {at:>9}, {total:>8} bytes: {text}"));
@@ -378,7 +382,8 @@ fn segment_text(segment: &SegmentRecord) -> String {
     });
     let (id, kind, live) = (segment.id.0, kind(segment.kind), segment.live);
     let stripe = segment.stripe.as_ref().map_or(String::new(), |source| {
-        format!(", shard {} of stripe {} ({})", source.index, source.stripe.number.0, source.stripe.code)
+        let StripeSource { stripe, index, stores, .. } = source;
+        format!(", shard {index} of stripe {} ({}) on stores {stores:?}", stripe.number.0, stripe.code)
     });
     let chunks: Vec<_> = segment.chunks.iter().map(|(index, creation)| chunk_text(index, creation)).collect();
     let chunks = if chunks.is_empty() { String::new() } else { format!(", chunks {}", chunks.join(", ")) };
@@ -386,7 +391,7 @@ fn segment_text(segment: &SegmentRecord) -> String {
     format!("segment {id} ({kind}), {length}, {live} granules live, birth {birth}{target}{stripe}{chunks}")
 }
 
-/// Describes the chunk of a replica or shard `index`.
+/// Describes the chunk that a list has for the store or the shard `index`.
 fn chunk_text(index: u8, creation: CreationNumber) -> String {
     match creation {
         CreationNumber::ORIGINAL => index.to_string(),

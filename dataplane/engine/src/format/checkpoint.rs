@@ -792,7 +792,7 @@ pub(crate) mod tests {
             length: 8192,
             checksums: vec![1, 2, 3],
         };
-        let source = StripeSource { stripe: stripe.into(), index: 1, secret: SECRET };
+        let source = StripeSource { stripe: stripe.into(), index: 1, secret: SECRET, stores: vec![0, 63, 5] };
         let mut record = sample();
         record.segments[1].stripe = Some(source.clone());
         assert_eq!(Checkpoint::decode(&record.encode(SECRET), KEY), Some(record.clone()));

@@ -190,8 +190,11 @@ impl SegmentKind {
     }
 }
 
-/// Tells the chunks apart that have stored the same replica or shard. No owner ever uses the number of a copy again for
+/// Tells apart the chunks that one store has had of a segment or a stripe. No owner ever uses the number of a copy again for
 /// the same segment or stripe, so a late request for one chunk cannot reach another.
+///
+/// A store may get any shard of a stripe. The creations of a stripe are therefore multiples of [`SHARD_INDEXES`], and the
+/// [ID of a shard](ChunkId::shard) adds the shard's index.
 ///
 /// It has 48 bits, most significant first, which fit into the padding of a [`ChunkId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -242,14 +245,14 @@ pub struct ChunkId {
     pub segment: SegmentId,
     /// The segment's kind.
     pub kind: SegmentKind,
-    /// For a replica, the number of its store. For a shard, its index in the stripe.
+    /// The number of its store.
     pub ordinal: u8,
     /// Whether the chunk is the original, or which copy it is.
     pub creation: CreationNumber,
 }
 
 /// The number of shard indexes that a chunk ID can have.
-const SHARD_INDEXES: u8 = 32;
+pub const SHARD_INDEXES: u8 = 32;
 
 impl ChunkId {
     /// Returns the ID of the original chunk of a replica.
@@ -258,15 +261,28 @@ impl ChunkId {
         Self { lane, segment, kind, ordinal: store_number, creation: CreationNumber::ORIGINAL }
     }
 
-    /// Returns the ID of a chunk of shard `index` of a stripe. `lane` is a [`LaneId::shards`].
+    /// Returns the ID of a chunk of shard `index` of a stripe, in the store `store_number`. `lane` is a [`LaneId::shards`].
     #[must_use]
-    pub const fn shard(lane: LaneId, stripe: SegmentId, index: u8, creation: CreationNumber) -> Self {
-        Self { lane, segment: stripe, kind: SegmentKind::Shard, ordinal: index, creation }
+    pub const fn shard(
+        lane: LaneId,
+        stripe: SegmentId,
+        index: u8,
+        store_number: u8,
+        CreationNumber([high, middle, low]): CreationNumber,
+    ) -> Self {
+        let creation = CreationNumber([high, middle, low - low % SHARD_INDEXES as u16 + index as u16]);
+        Self { lane, segment: stripe, kind: SegmentKind::Shard, ordinal: store_number, creation }
+    }
+
+    /// Returns the index of a shard in its stripe.
+    #[must_use]
+    pub const fn shard_index(self) -> u8 {
+        (self.creation.0[2] % SHARD_INDEXES as u16) as u8
     }
 
     /// Returns the IDs of all chunks of a segment or a stripe.
     pub(crate) const fn all_of(lane: LaneId, segment: SegmentId) -> RangeInclusive<Self> {
-        let last = Self::shard(lane, segment, SHARD_INDEXES - 1, CreationNumber::MAX);
+        let last = Self::shard(lane, segment, SHARD_INDEXES - 1, STORES_MAX as u8 - 1, CreationNumber::MAX);
         Self::original(lane, segment, SegmentKind::Log, 0)..=last
     }
 
@@ -275,15 +291,9 @@ impl ChunkId {
         Some(*Self::all_of(lane, SegmentId(number.checked_sub(1)?)).end())
     }
 
-    /// Returns the number of the store that lists the chunk. A store for shards has the number 0.
-    #[must_use]
-    pub const fn store_number(self) -> u8 {
-        if matches!(self.kind, SegmentKind::Shard) { 0 } else { self.ordinal }
-    }
-
-    /// Returns true if [`Self::ordinal`] is possible for the chunk's kind.
+    /// Returns true if a store can have the number [`Self::ordinal`].
     #[must_use]
     pub const fn is_valid(self) -> bool {
-        self.ordinal < if matches!(self.kind, SegmentKind::Shard) { SHARD_INDEXES } else { STORES_MAX as u8 }
+        (self.ordinal as usize) < STORES_MAX
     }
 }

@@ -26,7 +26,7 @@ use crate::lane::state::segment_table::{Segment, Table};
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::log::{Log, LogError};
 use crate::map::drain_trees;
-use crate::segment::Segments;
+use crate::segment::{ByLocality, Segments};
 use crate::slices;
 
 /// The state of the background task.
@@ -47,7 +47,7 @@ pub(crate) struct Base<E: Env, C: Chunks> {
     pub env: E,
     pub id: LaneId,
     pub epoch: Epoch,
-    pub config: LaneConfig,
+    pub config: ByLocality<LaneConfig>,
     pub segments: Segments<C>,
     /// Read alignment, in bytes.
     pub align_bytes: usize,
@@ -88,7 +88,7 @@ impl<E: Env, C: Chunks> Base<E, C> {
             detacher: Detacher::start(&env),
             env,
             epoch: segments.epoch(),
-            config,
+            config: segments.by_locality(config, config.with_remote_store()),
             segments,
             shared: Rc::new(Shared::new(state)),
             activity: ActivityCounters::default(),

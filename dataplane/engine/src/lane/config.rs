@@ -11,12 +11,6 @@ use crate::slices::SLICE_ITEMS;
 /// Maximum number of relocation streams.
 pub(super) const RELOCATION_STREAMS_MAX: usize = 3;
 
-/// The time for which a store on another node may lag behind the others.
-const LAG_TIMEOUT: Duration = Duration::from_millis(150);
-
-/// The time after which a node is given up that the lane cannot do without.
-const NODE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The limits of defragmentation.
 #[derive(Clone, Copy, Debug)]
 pub struct DefragmentationConfig {
@@ -112,17 +106,8 @@ impl LaneConfig {
     /// devices and hosts wait for a takeover, so it excludes replicas sooner and replays less.
     #[must_use]
     pub fn across_nodes(self) -> Self {
-        let log = LogConfig {
-            latency_multiple: 2,
-            latency_floor: LAG_TIMEOUT,
-            lag_timeout: Some(LAG_TIMEOUT),
-            fence_timeout: LAG_TIMEOUT,
-            response_timeout: NODE_TIMEOUT,
-            last_store_timeout: Some(NODE_TIMEOUT),
-            ..self.log
-        };
         Self {
-            log,
+            log: self.log.across_nodes(),
             checkpoint_bytes: self.checkpoint_bytes.min(64 << 20),
             checkpoint_bytes_max: self.checkpoint_bytes_max.min(256 << 20),
             checkpoint_bytes_min: 4 << 20,
@@ -131,6 +116,11 @@ impl LaneConfig {
             remote_gc_timeout: Duration::from_secs(3),
             ..self
         }
+    }
+
+    /// Returns the configuration that applies while the layout has a store on another node.
+    pub(crate) fn with_remote_store(self) -> Self {
+        if self.log.follows_layout { self.across_nodes() } else { self }
     }
 }
 

@@ -34,7 +34,7 @@ use crate::segment::ReplicaError;
 use crate::store::pool::{Pool, PoolError};
 use crate::store::{ChunkStore, reserve_slots};
 use crate::stripe::Code;
-pub use placement::{LanePlacement, ShardNode, ShardRole};
+pub use placement::LanePlacement;
 pub use unseen::{UnseenReader, UnseenReplica};
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenLane};

@@ -2,6 +2,16 @@
 
 use std::time::Duration;
 
+/// The time for which a store on another node may lag behind the others.
+const LAG_TIMEOUT: Duration = Duration::from_millis(150);
+
+/// The time for which a lane waits for a store that it needs, before it asks for a spare. A node that has died loses its
+/// lease sooner, and a spare for one that is merely slow costs a copy of the segments that are written meanwhile.
+const NEEDED_STORE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time after which a node is given up that the lane cannot do without.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The configuration of a log. The defaults suit real devices; tests use much smaller values.
 #[derive(Clone, Copy, Debug)]
 pub struct LogConfig {
@@ -29,8 +39,6 @@ pub struct LogConfig {
     /// Time for which a store may lag behind `min_replicas` others in any operation except an append to the
     /// log. `None` leaves only `response_timeout`.
     pub lag_timeout: Option<Duration>,
-    /// The number of replicas that new data must have, at most the number of stores.
-    pub min_replicas: u8,
     /// Time after which a store is given up although too few others have responded, so that the log can continue on a
     /// spare. `None` leaves only `response_timeout`.
     pub needed_store_timeout: Option<Duration>,
@@ -45,6 +53,8 @@ pub struct LogConfig {
     /// Time without an operation after which the log appends an empty record. Until then, recovery takes damage to the
     /// last records for a torn write.
     pub idle_delay: Duration,
+    /// True if the lane changes to [`Self::across_nodes`] for as long as its layout has a store on another node.
+    pub follows_layout: bool,
     /// Bugs for the tests to find.
     #[doc(hidden)]
     pub planted: Planted,
@@ -62,14 +72,37 @@ impl Default for LogConfig {
             response_timeout: Duration::from_secs(1),
             last_store_timeout: None,
             lag_timeout: None,
-            min_replicas: 1,
             needed_store_timeout: None,
             replica_wait_max: Duration::from_secs(10),
             fence_timeout: Duration::from_millis(500),
             create_retry_interval: Duration::from_millis(100),
             idle_delay: Duration::from_millis(100),
+            follows_layout: false,
             planted: Planted::default(),
         }
+    }
+}
+
+impl LogConfig {
+    /// Returns the configuration for a log whose stores are on several nodes. Nodes fail more often than devices, so that
+    /// log leaves a replica behind sooner.
+    #[must_use]
+    pub const fn across_nodes(self) -> Self {
+        Self {
+            latency_multiple: 2,
+            latency_floor: LAG_TIMEOUT,
+            lag_timeout: Some(LAG_TIMEOUT),
+            fence_timeout: LAG_TIMEOUT,
+            response_timeout: NODE_TIMEOUT,
+            last_store_timeout: Some(NODE_TIMEOUT),
+            needed_store_timeout: Some(NEEDED_STORE_TIMEOUT),
+            ..self
+        }
+    }
+
+    /// Returns the configuration that applies while the layout has a store on another node.
+    pub(crate) const fn with_remote_store(self) -> Self {
+        if self.follows_layout { self.across_nodes() } else { self }
     }
 }
 

@@ -209,12 +209,6 @@ pub trait Coordinator: 'static {
         Box::pin(ready(SpareAnswer::Unavailable))
     }
 
-    /// Returns true if `lane` may continue on one replica when no node can be a spare.
-    fn permits_one_replica(&self, lane: LaneId) -> bool {
-        let _ = lane;
-        false
-    }
-
     /// Returns the key of `lane`, or `None` if it is not encrypted. Called before the lane is created or opened.
     ///
     /// # Errors

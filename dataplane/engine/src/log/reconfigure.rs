@@ -165,7 +165,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let answer = self.seek_spare(suspects, *waited).await;
         *waited += self.config.create_retry_interval;
         match answer {
-            Some(SpareAnswer::Unavailable) if self.coordinator.permits_one_replica(self.segments.lane()) => 1,
+            Some(SpareAnswer::Unavailable) if self.segments.permits_one_replica() => 1,
             _ => self.segments.min_replicas(),
         }
     }

@@ -89,11 +89,6 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         self.shared().coordinator.layout(self.shared().segments.lane())
     }
 
-    /// Returns true if the log continues on one replica when it has no other store, and no node can be a spare.
-    pub(crate) fn permits_one_replica(&self) -> bool {
-        self.shared().coordinator.permits_one_replica(self.shared().segments.lane())
-    }
-
     /// Moves a log that has fewer replicas than its configured minimum to a spare as well, if one has become available.
     pub(crate) async fn widen_to_spare(&self) {
         let segments = &self.shared().segments;

@@ -12,7 +12,7 @@ use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunk, Chunks, Reserve, StoreError};
 use crate::ids::{Epoch, REPLICAS_MAX, SegmentId, SegmentKind, StoreSet};
-use crate::segment::{Replica, Segments};
+use crate::segment::{ByLocality, Replica, Segments};
 
 use super::assemble::{Assembler, RecordBuffers};
 use super::config::LogConfig;
@@ -43,7 +43,7 @@ pub(super) struct Shared<E: Env, C: Chunks, S: Sink> {
     pub segments: Segments<C>,
     pub coordinator: Rc<dyn Coordinator>,
     pub epoch: Epoch,
-    pub config: LogConfig,
+    pub config: ByLocality<LogConfig>,
     pub align: u32,
     /// End of the space for ordinary records in a segment, in bytes. The rest is reserved for the empty record of an
     /// idle log, and for the *next* record. See also [`Size::claim`](super::send::Size::claim).
@@ -200,10 +200,10 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         };
         let shared = Rc::new(Shared {
             env,
+            config: segments.by_locality(config, config.with_remote_store()),
             segments,
             coordinator,
             epoch,
-            config,
             align,
             limit,
             sink,
@@ -310,12 +310,14 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         })
     }
 
-    /// Sets the number of replicas that a record needs from now on, clamped to the number of stores.
-    pub fn set_min_replicas(&self, count: u8) {
+    /// Applies a changed layout, under whose minimum or failure domains the current run may no longer suffice, and which may
+    /// let waiting operations continue.
+    pub(crate) fn notice_minimum(&self) {
         let shared = &self.handle.0;
-        shared.segments.set_min_replicas(count);
         let is_narrow = !shared.segments.suffices(self.store_set());
-        shared.state.borrow_mut().must_switch |= is_narrow;
+        let mut state = shared.state.borrow_mut();
+        state.must_switch |= is_narrow && !state.must_reconfigure();
+        drop(state);
         shared.wake();
     }
 

@@ -119,7 +119,7 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         Self::Remote(Link::start(env, Rc::<Driver<E, D>>::clone(driver)), Rc::clone(driver))
     }
 
-    /// Returns the store `store_number` of a lane that has `ordinals` in this pool. Shards use the store 0. See
+    /// Returns the store `store_number` of a lane that has `ordinals` in this pool. See
     /// [`ReplicaStore::new`] for `chunk_bytes`.
     pub async fn store(
         &self,
@@ -169,6 +169,10 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
 
     fn can_hold(&self, existing: u64) -> bool {
         query!(self, store => store.can_hold(existing))
+    }
+
+    fn set_ordinals(&self, ordinals: &[Ordinals]) {
+        query!(self, store => store.set_ordinals(ordinals));
     }
 
     fn reserve_space(

@@ -37,7 +37,7 @@ pub(super) struct Store {
     lane: LaneId,
     store_number: u8,
     /// All ordinals of the lane in the pool.
-    ordinals: Ordinals,
+    ordinals: Cell<Ordinals>,
     chunk_bytes: Option<u32>,
     chunks: RefCell<BTreeMap<ChunkId, Rc<Entry>>>,
     /// The number of cached chunks that are leaving.
@@ -114,7 +114,7 @@ impl RemoteStore {
             link: Rc::clone(link),
             lane,
             store_number,
-            ordinals,
+            ordinals: Cell::new(ordinals),
             chunk_bytes,
             chunks: RefCell::default(),
             leaving: Cell::new(0),
@@ -138,7 +138,7 @@ impl RemoteStore {
         secret: SegmentSecret,
         reserve: Reserve,
     ) -> Call<Result<RemoteChunk, StoreError>> {
-        let request = PoolRequest::Create { id, epoch, secret, reserve, ordinals: self.0.ordinals };
+        let request = PoolRequest::Create { id, epoch, secret, reserve, ordinals: self.0.ordinals.get() };
         self.0.request(request, move |store, response| {
             store.apply_change(id, response)?;
             store.open(id).ok_or(GONE)
@@ -174,7 +174,7 @@ impl Store {
 
     /// Returns the info of a pool with `status`, in its own geometry. One that is unreachable has failed and has no slots.
     fn info_of(&self, status: Option<PoolStatus>) -> StoreInfo {
-        let at = self.ordinals.replicas() - 1;
+        let at = self.ordinals.get().replicas() - 1;
         // The lane of another node has no use for a pool that takes no chunks.
         let is_usable = |it: PoolStatus| !it.has_failed && (it.writable_devices > 0 || self.link.is_local());
         StoreInfo {
@@ -286,7 +286,7 @@ impl Store {
                 }
                 return Err(GONE);
             };
-            chunks.retain(|state| state.stat.id.store_number() == store.store_number);
+            chunks.retain(|state| state.stat.id.ordinal == store.store_number);
             store.apply_page(after, last, &chunks, inventory);
             Ok(Page { generation: status.generation, inventory, fence, last })
         })
@@ -392,7 +392,7 @@ impl Store {
     }
 
     fn fence(self: &Rc<Self>, epoch: Epoch) -> Call<Result<(), StoreError>> {
-        let request = PoolRequest::Fence { key: self.lane.key, epoch, ordinals: self.ordinals };
+        let request = PoolRequest::Fence { key: self.lane.key, epoch, ordinals: self.ordinals.get() };
         self.request(request, move |store, response| {
             response.map_err(|_| GONE)?.0.error.map_or(Ok(()), Err).inspect(|()| store.epoch.set(epoch))
         })
@@ -403,7 +403,7 @@ impl Store {
             // It cannot be refused, so an unreachable node receives it when it returns.
             self.reserved_segments.set(segments);
         }
-        let (lane, epoch, ordinals) = (self.lane, self.epoch.get(), self.ordinals);
+        let (lane, epoch, ordinals) = (self.lane, self.epoch.get(), self.ordinals.get());
         let request = PoolRequest::Reserve { lane, epoch, segments, force, ordinals };
         self.request(request, move |store, response| match response.map_err(|_| 0_u32)?.0 {
             PoolReply { detail: Detail::Refused { segments }, .. } => Err(segments),
@@ -431,7 +431,11 @@ impl Chunks for RemoteStore {
     fn can_hold(&self, existing: u64) -> bool {
         self.0
             .status()
-            .is_some_and(|status| self.0.ordinals.has_device(status.writable_devices.into(), existing))
+            .is_some_and(|status| self.0.ordinals.get().has_device(status.writable_devices.into(), existing))
+    }
+
+    fn set_ordinals(&self, ordinals: &[Ordinals]) {
+        self.0.ordinals.set(ordinals[0]);
     }
 
     fn reserve_space(

@@ -14,8 +14,8 @@ use ashlar_env::join::join;
 use uuid::Uuid;
 
 use crate::chunks::{
-    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Reservation, Reserve, StoreError, StoreInfo,
-    revision_of,
+    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, Reservation, Reserve, StoreError,
+    StoreInfo, revision_of,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, GONE};
@@ -93,6 +93,10 @@ impl<C: Chunks> Chunks for UnionStore<C> {
 
     fn can_hold(&self, existing: u64) -> bool {
         self.0.first().is_some_and(|first| first.can_hold(existing))
+    }
+
+    fn set_ordinals(&self, ordinals: &[Ordinals]) {
+        self.0.iter().zip(ordinals.chunks(1)).for_each(|(part, own)| part.set_ordinals(own));
     }
 
     fn reserve_space(

@@ -1,9 +1,8 @@
-//! The minimum replica count of a lane, and operations on several stores that leave a lagging one behind.
+//! The minimum replica count of a lane, its timeouts, and operations on several stores that leave a lagging one behind.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, pending, poll_fn};
 use std::pin::{Pin, pin};
-use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -11,9 +10,10 @@ use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Clock, Instant};
 
-use super::{Segments, Sites, Timer};
+use super::{ByLocality, Segments, Sites, Timer};
 use crate::chunks::{Chunks, StoreError, StoreInfo, timeout_error};
 use crate::ids::{SegmentId, StoreSet};
+use crate::log::LogConfig;
 use crate::timeout::pause_tolerant_sleep;
 
 /// An operation on one store.
@@ -25,33 +25,20 @@ const DOUBLINGS_MAX: u32 = 3;
 /// The time after which one timeout for lag is forgotten.
 const TIMEOUT_MEMORY: Duration = Duration::from_secs(30);
 
-/// The time for which a store may lag behind the others.
-///
-/// It doubles with each recent timeout after the first. An overloaded store returns at once, and each cycle
-/// costs new segments and a rebuild, which add to the load.
-pub(super) struct LagTimeout {
-    time: Duration,
-    /// The time for which a store may lag although the others do not suffice.
-    needed_time: Option<Duration>,
-    sleep: Rc<dyn Fn(Duration) -> Timer>,
+/// The timeouts of a lane's operations on its stores.
+pub(super) struct Timeouts {
+    config: ByLocality<LogConfig>,
+    sleep: Box<dyn Fn(Duration) -> Timer>,
     now: Box<dyn Fn() -> Instant>,
-    /// The number of recent timeouts at the time of the last one, and that time.
-    timeouts: (u32, Instant),
+    /// The number of recent timeouts for lag at the time of the last one, and that time.
+    lags: Cell<(u32, Instant)>,
 }
 
-impl LagTimeout {
-    fn recent_timeouts(&self) -> u32 {
-        let (count, last) = self.timeouts;
+impl Timeouts {
+    fn recent_lags(&self) -> u32 {
+        let (count, last) = self.lags.get();
         let forgotten = (self.now)().since(last).as_secs() / TIMEOUT_MEMORY.as_secs();
         u64::from(count).saturating_sub(forgotten) as u32
-    }
-
-    fn needed_timer(&self) -> Option<Timer> {
-        self.needed_time.map(|time| (self.sleep)(time))
-    }
-
-    fn factor(&self) -> u32 {
-        1 << self.recent_timeouts().saturating_sub(1)
     }
 }
 
@@ -60,19 +47,18 @@ impl<C: Chunks> Segments<C> {
     /// switched to fewer replicas. The absent ones are then stale already, and a checkpoint need not wait for them.
     #[must_use]
     pub fn min_replicas(&self) -> usize {
-        self.configured_minimum().min(self.inner.run_replicas.get().unwrap_or(usize::MAX))
+        let run_replicas = self.inner.run_replicas.get().filter(|_| self.permits_one_replica());
+        self.configured_minimum().min(run_replicas.unwrap_or(usize::MAX))
     }
 
-    /// Returns the number of replicas below which the log switches only if its coordinator permits that.
+    /// Returns the number of replicas below which the log switches only if the layout permits that.
     pub(crate) fn configured_minimum(&self) -> usize {
-        self.inner.min_replicas.get()
+        self.layout().min_replicas
     }
 
-    /// Sets [`Self::configured_minimum`], clamped to the replica count. It also applies to a run with fewer replicas.
-    pub(crate) fn set_min_replicas(&self, count: u8) {
-        self.inner.min_replicas.set(usize::from(count).clamp(1, self.replica_count()));
-        self.inner.run_replicas.set(None);
-        self.notify_change();
+    /// Returns true if the log may continue on one replica when no node can be a spare.
+    pub(crate) fn permits_one_replica(&self) -> bool {
+        self.layout().permits_one_replica
     }
 
     /// Returns true if new data may be acknowledged once `replicas` have it.
@@ -160,35 +146,65 @@ impl<C: Chunks> Segments<C> {
         with_deadline(is_absent, self.store(fullest).request_gc(self.lane())).await.unwrap_or(true)
     }
 
-    /// Sets the time for which a store may lag behind once enough others have completed an operation, and once
-    /// any other has (`needed_time`).
-    pub(crate) fn set_lag_timeout(
-        &self,
-        clock: impl Clock + Clone + 'static,
-        time: Duration,
-        needed_time: Option<Duration>,
-    ) {
-        let (timeouts, reader) = ((0, clock.now()), clock.clone());
-        let now = Box::new(move || reader.now());
-        let sleep = Rc::new(move |time| Box::pin(pause_tolerant_sleep(clock.clone(), time)) as Timer);
-        *self.inner.lag_timeout.borrow_mut() = Some(LagTimeout { time, needed_time, sleep, now, timeouts });
+    /// Gives the lane the timeouts of `config`. Without them, it waits for its stores indefinitely.
+    pub(crate) fn set_timeouts(&self, clock: impl Clock + Clone + 'static, config: LogConfig) {
+        let (lags, reader) = (Cell::new((0, clock.now())), clock.clone());
+        let timeouts = Timeouts {
+            config: self.by_locality(config, config.with_remote_store()),
+            sleep: Box::new(move |time| Box::pin(pause_tolerant_sleep(clock.clone(), time))),
+            now: Box::new(move || reader.now()),
+            lags,
+        };
+        assert!(self.inner.timeouts.set(timeouts).is_ok(), "a lane has one configuration");
+    }
+
+    /// Returns the timeout that `select` takes from the lane's configuration, if there is one.
+    fn timeout(&self, select: impl FnOnce(&LogConfig) -> Option<Duration>) -> Option<Duration> {
+        select(&self.inner.timeouts.get()?.config)
+    }
+
+    /// Returns a timer for `time`, or one that never expires.
+    fn timer_for(&self, time: Option<Duration>) -> Timer {
+        match self.inner.timeouts.get().zip(time) {
+            Some((timeouts, time)) => (timeouts.sleep)(time),
+            None => Box::pin(pending()),
+        }
+    }
+
+    /// Returns a timer for the store timeout, or for that of the last store if the lane has only one replica.
+    pub(crate) fn timer(&self) -> Timer {
+        match self.is_replicated() {
+            true => self.divided_timer(1),
+            false => self.timer_for(self.timeout(|config| config.last_store_timeout)),
+        }
+    }
+
+    /// Returns a timer for the store timeout divided by `divisor`. A store that has not responded within that timeout is
+    /// treated as failed, provided that another store has responded.
+    pub(super) fn divided_timer(&self, divisor: u32) -> Timer {
+        self.timer_for(self.timeout(|config| Some(config.response_timeout / divisor)))
     }
 
     /// Records that the log has left a store behind for lagging.
     pub(crate) fn note_lag(&self) {
-        if let Some(lag) = &mut *self.inner.lag_timeout.borrow_mut() {
-            lag.timeouts = ((lag.recent_timeouts() + 1).min(DOUBLINGS_MAX + 1), (lag.now)());
+        if let Some(timeouts) = self.inner.timeouts.get().filter(|it| it.config.lag_timeout.is_some()) {
+            timeouts.lags.set(((timeouts.recent_lags() + 1).min(DOUBLINGS_MAX + 1), (timeouts.now)()));
         }
     }
 
     /// Returns the factor by which recent timeouts lengthen the wait for a lagging store.
+    ///
+    /// The factor doubles with each recent timeout after the first. An overloaded store returns at once, and each cycle
+    /// costs new segments and a rebuild, which add to the load.
     pub(crate) fn lag_factor(&self) -> u32 {
-        self.inner.lag_timeout.borrow().as_ref().map_or(1, LagTimeout::factor)
+        let timeouts = self.inner.timeouts.get().filter(|it| it.config.lag_timeout.is_some());
+        timeouts.map_or(1, |it| 1 << it.recent_lags().saturating_sub(1))
     }
 
     /// Returns a timer for the lag timeout divided by `divisor`, if the lane has a lag timeout.
     pub(super) fn lag_timer(&self, divisor: u32) -> Option<Timer> {
-        self.inner.lag_timeout.borrow().as_ref().map(|lag| (lag.sleep)(lag.time * lag.factor() / divisor))
+        let time = self.timeout(|config| config.lag_timeout)?;
+        Some(self.timer_for(Some(time * self.lag_factor() / divisor)))
     }
 
     /// Runs one operation on each of several stores, and returns the results with their store numbers. An
@@ -223,11 +239,7 @@ impl<C: Chunks> Segments<C> {
         });
         let given_up = async {
             holds(|| has_success.get()).await;
-            let timer = self.inner.lag_timeout.borrow().as_ref().and_then(LagTimeout::needed_timer);
-            match timer {
-                Some(timer) => timer.await,
-                None => pending().await,
-            }
+            self.timer_for(self.timeout(|config| config.needed_store_timeout)).await;
         };
         let deadline = async { _ = with_deadline(deadline, given_up).await };
         let results = self.join_with_lag(lag, deadline, operations).await;
@@ -267,7 +279,7 @@ impl<C: Chunks> Segments<C> {
                 lag.await;
             };
             with_deadline(deadline, lagging).await;
-            let may_lack_all = self.inner.last_store_timer.borrow().is_some();
+            let may_lack_all = self.timeout(|config| config.last_store_timeout).is_some();
             holds(|| may_lack_all || results.borrow().iter().any(Option::is_some)).await;
         };
         with_deadline(expiry, all).await;

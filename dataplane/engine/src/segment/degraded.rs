@@ -11,7 +11,7 @@
 //!
 //! With at most m bad shards, one of the sources uses none of them. A slow shard does not count as bad.
 
-use std::cell::Cell;
+use std::cell::{Cell, LazyCell};
 
 use ashlar_env::buf::{BufMut, BufPool, PoolPlan};
 use ashlar_env::disk::DiskError;
@@ -30,7 +30,7 @@ const DECODING_BYTES_MAX: usize = 32 << 20;
 
 /// The memory for degraded reads. It is separate from the lane's pools, whose buffers the callers hold.
 pub(super) struct DecodeBuffers {
-    pool: BufPool,
+    pool: LazyCell<BufPool, Box<dyn FnOnce() -> BufPool>>,
     used_bytes: Cell<usize>,
     released: WaitList,
 }
@@ -47,10 +47,14 @@ impl Drop for Permit<'_> {
 
 impl DecodeBuffers {
     /// The buffers that are reused. Further ones come from the heap.
-    pub const PLAN: PoolPlan = PoolPlan { limits: [256, 64, 64, 32, 16] };
+    const PLAN: PoolPlan = PoolPlan { limits: [256, 64, 64, 32, 16] };
 
-    pub fn new(pool: BufPool) -> Self {
-        Self { pool, used_bytes: Cell::new(0), released: WaitList::default() }
+    pub fn new(make_pool: impl FnOnce(PoolPlan) -> BufPool + 'static) -> Self {
+        Self {
+            pool: LazyCell::new(Box::new(|| make_pool(Self::PLAN))),
+            used_bytes: Cell::new(0),
+            released: WaitList::default(),
+        }
     }
 
     async fn acquire(&self, bytes: usize) -> Permit<'_> {

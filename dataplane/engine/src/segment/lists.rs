@@ -18,7 +18,7 @@ use std::cell::Cell;
 use super::{Fallback, Replica, SegmentEntry, Segments};
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::format::chunk_list::ChunkList;
-use crate::ids::{ChunkId, CreationNumber, SegmentId, SegmentKind, StoreSet};
+use crate::ids::{ChunkId, CreationNumber, SHARD_INDEXES, SegmentId, SegmentKind, StoreSet};
 use crate::uncommitted::{ListChange, UncommittedLists};
 
 /// Whether the data of a segment can be read.
@@ -94,15 +94,15 @@ impl<C: Chunks> Segments<C> {
     ///
     /// # Errors
     /// [`StoreError::NotFound`] if the segment or stripe has been freed. [`StoreError::NoSegmentNumber`] if this owner has
-    /// used up its numbers on failed attempts, which takes months. The lane must then be opened again.
+    /// used up its numbers on failed attempts, which takes days. The lane must then be opened again.
     pub(crate) fn new_creation(&self, number: SegmentId) -> Result<CreationNumber, StoreError> {
-        let count = |copies: &Cell<u32>| {
-            copies.update(|count| count + 1);
+        let count = |copies: &Cell<u32>, step: u8| {
+            copies.update(|count| count + u32::from(step));
             CreationNumber::of_copy(self.epoch(), copies.get()).ok_or(StoreError::NoSegmentNumber)
         };
         match self.stripes().get(number) {
-            Some(stripe) => count(&stripe.copies),
-            None => count(&self.inner.registry.borrow().get(&number).ok_or(StoreError::NotFound)?.copies),
+            Some(stripe) => count(&stripe.copies, SHARD_INDEXES),
+            None => count(&self.inner.registry.borrow().get(&number).ok_or(StoreError::NotFound)?.copies, 1),
         }
     }
 

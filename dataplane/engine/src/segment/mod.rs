@@ -28,7 +28,7 @@ mod stores;
 mod unseen;
 mod writer;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::Pin;
@@ -38,7 +38,7 @@ use ashlar_env::BufPool;
 use ashlar_env::buf::{BufMut, PoolPlan};
 use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::with_deadline;
-use availability::LagTimeout;
+use availability::Timeouts;
 use degraded::DecodeBuffers;
 use failover::ReadWatchdog;
 use smallvec::SmallVec;
@@ -54,11 +54,13 @@ use crate::ids::{
 };
 use crate::layout::Layout;
 use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
-use crate::stripe::{ShardStore, Stripes};
+use crate::stripe::Stripes;
 pub(crate) use fencing::FenceBug;
 pub use fencing::{FenceMode, Fencing, Listings};
 pub(crate) use lists::Availability;
+pub(crate) use placement::Space;
 pub use sites::Sites;
+pub(crate) use stores::ByLocality;
 pub use stores::Connect;
 pub(crate) use unseen::Unseen;
 pub use unseen::{Cut, UnseenStore};
@@ -104,13 +106,11 @@ struct Inner<C: Chunks> {
     suspended: Cell<StoreSet>,
     /// Notified when the stores in use, or the minimum number of them, change.
     changed: WaitList,
-    /// See [`Segments::configured_minimum`].
-    min_replicas: Cell<usize>,
     /// The number of replicas of the log's current run, once this owner has started one.
     run_replicas: Cell<Option<usize>>,
     site_rule: sites::SiteRule,
     below_minimum: RefCell<BTreeSet<SegmentId>>,
-    lag_timeout: RefCell<Option<LagTimeout>>,
+    timeouts: OnceCell<Timeouts>,
     fencing: Fencing,
     secrets: Cell<SecretGenerator>,
     next: Cell<u64>,
@@ -124,9 +124,6 @@ struct Inner<C: Chunks> {
     slice_items: Cell<usize>,
     stripes: Stripes<C>,
     decode_buffers: DecodeBuffers,
-    timer_factory: RefCell<Option<TimerFactory>>,
-    /// Creates timers for the timeout that applies although no other store has responded.
-    last_store_timer: RefCell<Option<Box<dyn Fn() -> Timer>>>,
     watchdog: ReadWatchdog,
     /// One chunk for each newly unresponsive device that is not being probed yet.
     unprobed: RefCell<Vec<C::Chunk>>,
@@ -172,9 +169,6 @@ impl<C: Chunks> Inner<C> {
 }
 
 type Timer = Pin<Box<dyn Future<Output = ()>>>;
-
-/// Creates timers for the store timeout, which applies once another store has responded.
-type TimerFactory = Rc<dyn Fn(u32) -> Timer>;
 
 /// Lists a segment as one with a chunk that is being created, until it is dropped.
 pub(crate) struct Creation<'a>(&'a RefCell<Vec<(SegmentId, StoreSet)>>, (SegmentId, StoreSet));
@@ -315,19 +309,18 @@ impl<C: Chunks> Segments<C> {
         )
     }
 
-    /// Creates a segment table like [`Self::new`], with a store for each record of a layout, and with stores for shards.
-    /// `make_pool` provides the buffers for
-    /// degraded reads.
+    /// Creates a segment table like [`Self::new`], with a store for each record of a layout. `shards` are the stores for
+    /// shards. `make_pool` provides the buffers for degraded reads, once there is such a read.
     pub(crate) fn with_shards(
         lane: LaneId,
         (layout, stores): (Layout, Vec<C>),
-        shards: Vec<ShardStore<C>>,
+        shards: Vec<C>,
         fencing: Fencing,
         secrets: SecretGenerator,
         cipher: LaneCipher,
-        make_pool: impl FnOnce(PoolPlan) -> BufPool,
+        make_pool: impl FnOnce(PoolPlan) -> BufPool + 'static,
     ) -> Self {
-        let plan = if shards.is_empty() { PoolPlan { limits: [0; 5] } } else { DecodeBuffers::PLAN };
+        let stripes = Stripes::new(lane, &layout, shards);
         let (next, registry) = (Cell::new(1), RefCell::default());
         let infos = || stores.iter().map(C::info);
         let inner = Inner {
@@ -339,11 +332,10 @@ impl<C: Chunks> Segments<C> {
             reserved: RefCell::default(),
             suspended: Cell::default(),
             changed: WaitList::default(),
-            min_replicas: Cell::new(1),
             run_replicas: Cell::new(None),
             site_rule: sites::SiteRule::default(),
             below_minimum: RefCell::default(),
-            lag_timeout: RefCell::default(),
+            timeouts: OnceCell::new(),
             fencing,
             secrets: Cell::new(secrets),
             next,
@@ -353,47 +345,12 @@ impl<C: Chunks> Segments<C> {
             count: Cell::new(0),
             changed_ranges: ChangedRanges::default(),
             slice_items: Cell::new(SLICE_ITEMS),
-            stripes: Stripes::new(lane, shards),
-            decode_buffers: DecodeBuffers::new(make_pool(plan)),
-            timer_factory: RefCell::default(),
-            last_store_timer: RefCell::default(),
+            stripes,
+            decode_buffers: DecodeBuffers::new(make_pool),
             watchdog: ReadWatchdog::default(),
             unprobed: RefCell::default(),
         };
         Self { inner: Rc::new(inner) }
-    }
-
-    /// Sets the store timeout. A store that has not responded within it is treated as failed, provided that
-    /// another store has responded. `make_timer` returns a timer for the timeout divided by its argument.
-    pub fn set_timeout<F: Future<Output = ()> + 'static>(&self, make_timer: impl Fn(u32) -> F + 'static) {
-        let timer_factory: TimerFactory = Rc::new(move |divisor| Box::pin(make_timer(divisor)));
-        *self.inner.timer_factory.borrow_mut() = Some(timer_factory);
-    }
-
-    /// Makes a store time out although no other has responded. Otherwise the lane waits for it, until its node
-    /// abandons the device.
-    pub(crate) fn set_last_store_timeout<F: Future<Output = ()> + 'static>(
-        &self,
-        make_timer: impl Fn() -> F + 'static,
-    ) {
-        *self.inner.last_store_timer.borrow_mut() = Some(Box::new(move || Box::pin(make_timer())));
-    }
-
-    /// Returns a timer for the store timeout, or for that of the last store if the lane has only one.
-    pub(crate) fn timer(&self) -> Timer {
-        match &*self.inner.last_store_timer.borrow() {
-            _ if self.is_replicated() => self.divided_timer(1),
-            Some(make_timer) => make_timer(),
-            None => Box::pin(std::future::pending()),
-        }
-    }
-
-    /// Returns a timer for the store timeout divided by `divisor`, if the lane has one.
-    pub(super) fn divided_timer(&self, divisor: u32) -> Timer {
-        match &*self.inner.timer_factory.borrow() {
-            Some(make_timer) => make_timer(divisor),
-            None => Box::pin(std::future::pending()),
-        }
     }
 
     /// Awaits the store operation `change`. On timeout it returns an error, and the operation continues in

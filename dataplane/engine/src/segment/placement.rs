@@ -10,7 +10,7 @@
 use std::cmp::Reverse;
 
 use super::Segments;
-use crate::chunks::{Chunks, StoreError};
+use crate::chunks::{Chunks, StoreError, StoreInfo};
 use crate::ids::{CreationNumber, SegmentId, StoreSet};
 use crate::segment::ReplicaError;
 use crate::uncommitted::ListChange;
@@ -23,12 +23,24 @@ const FULL_SPARE_DIVISOR: u32 = 128;
 /// that store, and leave the rest of its space to the lanes that have no other copyset.
 const SHORT_OF_SPACE_DIVISOR: u32 = 8;
 
-/// How much space some stores have for new segments. More is greater.
+/// How much space some stores have for new chunks. More is greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Space {
+pub(crate) enum Space {
     /// A store is short of space. The value is the number of free slots in the fullest store.
     Short(u32),
     Ample,
+}
+
+impl Space {
+    /// Returns the space of the stores with these `infos`.
+    pub fn of(infos: impl Iterator<Item = StoreInfo>) -> Self {
+        let (mut is_short, mut free) = (false, u32::MAX);
+        for info in infos {
+            is_short |= info.free <= info.slots / SHORT_OF_SPACE_DIVISOR;
+            free = free.min(info.free);
+        }
+        if is_short { Self::Short(free) } else { Self::Ample }
+    }
 }
 
 impl<C: Chunks> Segments<C> {
@@ -99,12 +111,7 @@ impl<C: Chunks> Segments<C> {
     }
 
     fn space_of(&self, stores: StoreSet) -> Space {
-        let is_short =
-            |at: u8| self.free_slots_in(at) <= self.store(at).info().slots / SHORT_OF_SPACE_DIVISOR;
-        match stores.iter().any(is_short) {
-            true => Space::Short(stores.iter().map(|at| self.free_slots_in(at)).min().unwrap_or(0)),
-            false => Space::Ample,
-        }
+        Space::of(stores.iter().map(|at| StoreInfo { free: self.free_slots_in(at), ..self.store(at).info() }))
     }
 
     /// Returns true if each store of `copyset` works, and is not short of space.

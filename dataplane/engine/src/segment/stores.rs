@@ -6,19 +6,36 @@
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::future::Future;
+use std::ops::Deref;
 use std::rc::Rc;
 
 use super::Segments;
 use super::spread::Spread;
 use crate::chunks::Chunks;
 use crate::ids::{STORES_MAX, StoreSet};
-use crate::layout::{Layout, StoreRecord};
+use crate::layout::{Layout, StoreKind, StoreRecord};
 use crate::protocol::BoxedFuture;
 use crate::rw_lock::RwLock;
 
 /// Returns a store of a layout, or `None` if the node is shutting down. For a record without nodes, returns a store that is
 /// unreachable.
-pub type Connect<C> = Rc<dyn Fn(&Layout, &StoreRecord) -> BoxedFuture<Option<C>>>;
+pub type Connect<C> = Rc<dyn Fn(&Layout, StoreKind, &StoreRecord) -> BoxedFuture<Option<C>>>;
+
+/// One of two values, depending on whether the layout of a lane has a store for replicas on another node now.
+#[derive(Clone)]
+pub(crate) struct ByLocality<T> {
+    /// The value without such a store, and the value with one.
+    values: [T; 2],
+    has_remote_store: Rc<Cell<bool>>,
+}
+
+impl<T> Deref for ByLocality<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.values[usize::from(self.has_remote_store.get())]
+    }
+}
 
 /// The layout of a lane, and its connections.
 pub(super) struct StoreTable<C> {
@@ -36,6 +53,7 @@ pub(super) struct StoreTable<C> {
     leaving: Cell<StoreSet>,
     /// The regular stores in the pool of this node, if there are several.
     colocated: Cell<StoreSet>,
+    has_remote_store: Rc<Cell<bool>>,
     /// By number: how many segments list a chunk in the store, or read from one.
     dependents: RefCell<[u32; STORES_MAX]>,
     pub spread: Spread,
@@ -56,6 +74,7 @@ impl<C: Chunks> StoreTable<C> {
             spares,
             leaving,
             colocated,
+            has_remote_store: Rc::default(),
             dependents: RefCell::new([0; STORES_MAX]),
             spread: Spread::default(),
         };
@@ -81,6 +100,7 @@ impl<C: Chunks> StoreTable<C> {
         layout.assert_valid();
         let local: StoreSet = layout.regular().iter().filter(|at| self.get(*at).0.is_local()).collect();
         self.colocated.set(if local.len() > 1 { local } else { StoreSet::EMPTY });
+        self.has_remote_store.set(layout.stores.iter().any(|it| !self.get(it.number).0.is_local()));
         self.regular.set(layout.regular());
         self.spares.set(layout.spares());
         self.leaving.set(layout.leaving());
@@ -111,6 +131,14 @@ impl<C: Chunks> Segments<C> {
         assert!(self.inner.stores.connect.set(connect).is_ok(), "a lane reaches its stores in one way");
     }
 
+    /// Returns a value that is `local` while all stores for replicas are on this node, and `remote` otherwise.
+    pub(crate) fn by_locality<T>(&self, local: T, remote: T) -> ByLocality<T> {
+        ByLocality {
+            values: [local, remote],
+            has_remote_store: Rc::clone(&self.inner.stores.has_remote_store),
+        }
+    }
+
     /// Returns the layout that the lane follows now.
     pub(crate) fn layout(&self) -> Ref<'_, Layout> {
         self.inner.stores.layout.borrow()
@@ -133,17 +161,34 @@ impl<C: Chunks> Segments<C> {
         let known = layout.stores_where(is_known);
         for number in self.all().without(known).iter() {
             let record = StoreRecord { nodes: Vec::new(), ..StoreRecord::new(number, 0) };
-            let Some(unreachable) = connect(&layout, &record).await else { return };
+            let Some(unreachable) = connect(&layout, StoreKind::Replicas, &record).await else { return };
             table.insert(&record, unreachable);
             table.all.update(|all| all.without(StoreSet::single(number)));
             self.forget_fence(StoreSet::single(number));
         }
         self.forget_chunks_outside(known).await;
         for record in layout.stores.iter().filter(|it| !known.contains(it.number)) {
-            let Some(store) = connect(&layout, record).await else { return };
+            let Some(store) = connect(&layout, StoreKind::Replicas, record).await else { return };
             table.insert(record, store);
         }
+        let mut shard_stores = Vec::new();
+        for record in &layout.shard_stores {
+            shard_stores.push(match self.stripes().known_store(record) {
+                Some(store) => store,
+                None => {
+                    let Some(store) = connect(&layout, StoreKind::Shards, record).await else { return };
+                    store
+                }
+            });
+        }
         prepare(self.all().without(known)).await;
+        for record in &layout.stores {
+            self.store(record.number).set_ordinals(&layout.ordinals_of(StoreKind::Replicas, record));
+        }
+        for (record, store) in layout.shard_stores.iter().zip(&shard_stores) {
+            store.set_ordinals(&layout.ordinals_of(StoreKind::Shards, record));
+        }
+        self.stripes().set_layout(&layout, shard_stores);
         table.set_layout(layout);
         self.inner.site_rule.refresh();
         self.notify_change();

@@ -6,6 +6,7 @@
 //! `Stripes` knows the stripes of a lane and where their shards are. [`crate::segment`] reads through them, and the
 //! lane decides when to write them. `docs/design/erasure-coding.md` has the design.
 
+mod placement;
 mod status;
 mod stores;
 mod write;
@@ -20,17 +21,18 @@ use ashlar_env::join::join;
 use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::with_deadline;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks, Numbers, StoreError, StoreInfo, revision_of};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Numbers, StoreError, revision_of};
 use crate::format::chunk_list::ChunkList;
 use crate::format::stripe::{StripeRecord, StripeSource};
-use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentSecret};
+use crate::ids::{ChunkId, CreationNumber, Epoch, LaneId, SegmentId, SegmentSecret, StoreSet};
+use crate::layout::Layout;
 use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
 use crate::uncommitted::{ListChange, UncommittedLists};
 pub use ashlar_erasure::{Code, SHARDS_MAX};
+pub(crate) use placement::NewStripe;
 pub use status::ShardStatus;
-pub use stores::ShardStore;
-use stores::TrackedStore;
 pub(crate) use stores::is_outage;
+use stores::{ShardStores, TrackedStore};
 
 /// The number of items of a slice that a stripe counts as.
 const STRIPE_ITEMS: usize = 4;
@@ -39,8 +41,6 @@ const STRIPE_ITEMS: usize = 4;
 #[derive(Clone)]
 pub(crate) struct Shard<K> {
     pub chunk: K,
-    /// The position of its store in the lane's list.
-    store: usize,
     pub id: ChunkId,
     /// True once it has failed verification. Its intact parts are still read as a last resort.
     pub is_corrupt: bool,
@@ -51,8 +51,8 @@ pub(crate) struct Shard<K> {
 }
 
 impl<K: Chunk> Shard<K> {
-    fn new(chunk: K, store: usize, id: ChunkId) -> Self {
-        Self { chunk, store, id, is_corrupt: false, is_beyond_repair: false, is_listed: true }
+    fn new(chunk: K, id: ChunkId) -> Self {
+        Self { chunk, id, is_corrupt: false, is_beyond_repair: false, is_listed: true }
     }
 
     /// Returns true if the shard is on a working device, and not known to be corrupt.
@@ -69,10 +69,6 @@ impl<K: Chunk> Shard<K> {
     pub fn may_stay(&self) -> bool {
         self.is_listed && !self.chunk.is_failing()
     }
-
-    fn is_same(&self, other: &Self) -> bool {
-        (self.store, self.id) == (other.store, other.id)
-    }
 }
 
 /// A segment that is stored in a stripe.
@@ -87,8 +83,12 @@ pub(crate) struct Stripe<K> {
     record: Arc<StripeRecord>,
     /// The sources that have not been freed.
     sources: RefCell<Vec<SegmentId>>,
+    /// The creation of the listed chunk of each shard, and the store of that chunk.
     list: RefCell<ChunkList>,
-    /// The number of copies of shards that this owner has begun.
+    stores: RefCell<Vec<u8>>,
+    /// The stores for which [`Stripes::count_dependents`] has counted the stripe.
+    counted: Cell<StoreSet>,
+    /// The counter from which this owner takes the creations of its copies.
     pub copies: Cell<u32>,
     /// The chunks that have been found.
     shards: RefCell<Vec<Option<Shard<K>>>>,
@@ -103,6 +103,28 @@ impl<K: Chunk> Stripe<K> {
     /// Returns the list of the stripe's chunks.
     pub fn chunk_list(&self) -> ChunkList {
         self.list.borrow().clone()
+    }
+
+    /// Returns the store with the listed chunk of shard `index`, if the stripe lists one.
+    fn listed_store(&self, index: u8) -> Option<u8> {
+        self.list.borrow().get(index).map(|_| self.stores.borrow()[usize::from(index)])
+    }
+
+    /// Returns the stores with a listed chunk.
+    fn listed_stores(&self) -> StoreSet {
+        self.indexes().filter_map(|index| self.listed_store(index)).collect()
+    }
+
+    /// Returns the ID of the listed chunk of shard `index`, if the stripe lists one. `lane` is a [`LaneId::shards`].
+    fn listed_id(&self, lane: LaneId, index: u8) -> Option<ChunkId> {
+        let creation = self.list.borrow().get(index)?;
+        Some(ChunkId::shard(lane, self.record.number, index, self.listed_store(index)?, creation))
+    }
+
+    /// Lists the chunk with `creation` in the store `store_number` as shard `index`, in place of any other.
+    fn set_listed(&self, index: u8, store_number: u8, creation: CreationNumber) {
+        self.list.borrow_mut().insert(index, creation);
+        self.stores.borrow_mut()[usize::from(index)] = store_number;
     }
 
     /// Returns the sources that have not been freed. The stripe is deleted with the last one.
@@ -133,9 +155,7 @@ impl<K: Chunk> Stripe<K> {
     /// Records the result of verifying `shard`, unless it has been replaced since.
     pub fn set_corrupt(&self, shard: &Shard<K>, is_corrupt: bool) {
         self.update(shard.id, |it| {
-            if it.is_same(shard) {
-                (it.is_corrupt, it.is_beyond_repair) = (is_corrupt, is_corrupt && it.is_beyond_repair);
-            }
+            (it.is_corrupt, it.is_beyond_repair) = (is_corrupt, is_corrupt && it.is_beyond_repair);
         });
     }
 
@@ -162,15 +182,17 @@ pub(crate) type ShardRef<K> = (Rc<Stripe<K>>, u8);
 pub(crate) struct Stripes<C: Chunks> {
     /// The lane ID in the names of the shards.
     lane: LaneId,
-    stores: Vec<TrackedStore<C>>,
+    stores: RefCell<Rc<ShardStores<C>>>,
+    /// By the number of a store: see [`Self::dependent_count`].
+    dependents: RefCell<BTreeMap<u8, u32>>,
     all: RefCell<BTreeMap<SegmentId, Rc<Stripe<C::Chunk>>>>,
     by_source: RefCell<BTreeMap<SegmentId, Source<C::Chunk>>>,
     /// The codes in use, each with its number of stripes.
     codes: RefCell<Vec<(Code, u64)>>,
     changed_ranges: Rc<ChangedRanges>,
     slice_items: Cell<usize>,
-    /// The shards that are being written, by stripe number and index. None of their chunks is garbage.
-    claimed: RefCell<BTreeSet<(SegmentId, u8)>>,
+    /// The shards that are being written, by stripe number and index, each with its store. None of their chunks is garbage.
+    claimed: RefCell<BTreeMap<(SegmentId, u8), u8>>,
     /// The stripes that have returned corrupt data or a read error, and await verification.
     suspects: RefCell<BTreeSet<SegmentId>>,
     /// Notified when there is a new suspect, or new garbage.
@@ -179,25 +201,26 @@ pub(crate) struct Stripes<C: Chunks> {
 }
 
 impl<C: Chunks> Stripes<C> {
-    /// Creates the empty set of the stripes of `lane`. No store is visible yet.
-    pub fn new(lane: LaneId, stores: Vec<ShardStore<C>>) -> Self {
+    /// Creates the empty set of the stripes of `lane`, with `stores` as in [`Self::set_layout`]. No store is visible yet.
+    pub fn new(lane: LaneId, layout: &Layout, stores: Vec<C>) -> Self {
         let (all, by_source, codes, changed_ranges, claimed, suspects, work, uncommitted) =
             Default::default();
-        let stores = stores.into_iter().map(TrackedStore::new).collect();
-        let (lane, slice_items) = (lane.shards(), Cell::new(SLICE_ITEMS));
-        Self {
-            lane,
-            stores,
+        let stripes = Self {
+            lane: lane.shards(),
+            stores: RefCell::default(),
+            dependents: RefCell::default(),
             all,
             by_source,
             codes,
             changed_ranges,
-            slice_items,
+            slice_items: Cell::new(SLICE_ITEMS),
             claimed,
             suspects,
             work,
             uncommitted,
-        }
+        };
+        stripes.set_layout(layout, stores);
+        stripes
     }
 
     /// Sets the number of stripes or chunks that a walk visits in one step.
@@ -210,21 +233,17 @@ impl<C: Chunks> Stripes<C> {
         &self.uncommitted
     }
 
-    /// Returns a stripe without sources, which is not registered yet.
-    fn new_stripe(
-        &self,
-        record: Arc<StripeRecord>,
-        list: ChunkList,
-        shards: Vec<Option<Shard<C::Chunk>>>,
-    ) -> Rc<Stripe<C::Chunk>> {
-        let (shards, changed_ranges) = (RefCell::new(shards), Rc::clone(&self.changed_ranges));
+    /// Returns a stripe without sources and without shards, which is not registered yet.
+    fn new_stripe(&self, record: Arc<StripeRecord>) -> Rc<Stripe<C::Chunk>> {
         Rc::new(Stripe {
-            record,
             sources: RefCell::default(),
-            list: RefCell::new(list),
+            list: RefCell::default(),
+            stores: RefCell::new(vec![0; record.code.shards()]),
+            counted: Cell::default(),
             copies: Cell::new(0),
-            shards,
-            changed_ranges,
+            shards: RefCell::new(vec![None; record.code.shards()]),
+            changed_ranges: Rc::clone(&self.changed_ranges),
+            record,
         })
     }
 
@@ -236,7 +255,7 @@ impl<C: Chunks> Stripes<C> {
     /// Returns a number that changes whenever the state of any number of shards may have.
     pub fn revision(&self) -> u64 {
         let key = self.lane.key;
-        revision_of(self.stores.iter().map(|it| {
+        revision_of(self.stores().iter().map(|it| {
             (it.is_visible(), it.store.can_hold(0), it.store.may_hide_chunks(key), it.store.revision(key))
         }))
     }
@@ -244,24 +263,12 @@ impl<C: Chunks> Stripes<C> {
     /// Forgets all stripes. The future frees their memory.
     pub fn clear(&self) -> impl Future<Output = ()> + use<C> {
         self.codes.take();
+        self.dependents.take();
         let (by_source, all) = (self.by_source.take(), self.all.take());
         async move {
             slices::drain(by_source).await;
             slices::drain(all).await;
         }
-    }
-
-    /// Returns true if the lane has stores for shards.
-    pub fn has_stores(&self) -> bool {
-        !self.stores.is_empty()
-    }
-
-    /// Returns the bit mask of the indexes whose home is also that of another.
-    pub fn colocated(&self) -> u32 {
-        self.stores
-            .iter()
-            .filter(|store| store.is_colocated())
-            .fold(0, |mask, store| mask | store.indexes.active as u32)
     }
 
     /// Fences and lists the stores from stripe `first` on: `all`, or only the invisible ones. Waits until `deadline`, or
@@ -279,24 +286,25 @@ impl<C: Chunks> Stripes<C> {
         deadline: impl Future<Output = ()>,
     ) -> Result<bool, StoreError> {
         let (fenced, responded) = (RefCell::new(None), WaitList::default());
-        let visible = || self.stores.iter().filter(|store| store.is_visible()).count();
+        let stores = self.stores();
+        let visible = || stores.iter().filter(|store| store.is_visible()).count();
         let visible_before = visible();
-        let refresh = async |store: &TrackedStore<C>| {
+        let refresh = async |store: &Rc<TrackedStore<C>>| {
             if let Err(error @ StoreError::Fenced { .. }) = store.refresh(self.lane, epoch, first).await {
                 fenced.replace(Some(error));
             }
             responded.notify();
         };
         let lagging = async {
-            responded.wait_until(|| visible() * 2 > self.stores.len()).await;
+            responded.wait_until(|| visible() * 2 > stores.iter().count()).await;
             lag.await;
         };
         let expiry = async { _ = with_deadline(deadline, lagging).await };
-        let stores: Vec<_> = self.stores.iter().filter(|store| all || !store.is_visible()).collect();
-        if stores.is_empty() {
+        let asked: Vec<_> = stores.iter().filter(|store| all || !store.is_visible()).collect();
+        if asked.is_empty() {
             return Ok(false);
         }
-        let has_timed_out = with_deadline(expiry, join(stores.into_iter().map(refresh))).await.is_none();
+        let has_timed_out = with_deadline(expiry, join(asked.into_iter().map(refresh))).await.is_none();
         if all || visible() > visible_before {
             self.locate_all().await;
             self.work.notify();
@@ -307,19 +315,20 @@ impl<C: Chunks> Stripes<C> {
     /// Lists the shards of the stripes with these `numbers` on the visible stores. Fails if one of those is unreachable,
     /// which becomes invisible.
     pub async fn list_range(&self, numbers: Numbers) -> Result<(), StoreError> {
-        let visible = self.stores.iter().filter(|store| store.is_visible());
+        let stores = self.stores();
+        let visible = stores.iter().filter(|store| store.is_visible());
         join(visible.map(|store| store.refresh_range(self.lane, numbers.clone()))).await.into_iter().collect()
     }
 
     /// Returns true if a store has not been fenced and listed yet.
     pub fn has_invisible_store(&self) -> bool {
-        self.stores.iter().any(|store| !store.is_visible())
+        self.stores().iter().any(|store| !store.is_visible())
     }
 
     /// Returns the highest stripe number on any visible store, or 0 if all are below `first`.
     pub async fn last_number(&self, first: u64) -> u64 {
         let mut last = 0;
-        for store in &self.stores {
+        for store in self.stores().iter() {
             let note = |stat: &ChunkStat| {
                 last = last.max(stat.id.segment.0);
                 false
@@ -331,22 +340,12 @@ impl<C: Chunks> Stripes<C> {
 
     /// Returns the number of chunks on the visible stores.
     pub fn chunk_count(&self) -> usize {
-        self.stores.iter().filter(|it| it.is_visible()).map(|it| it.store.chunk_count(self.lane)).sum()
+        self.stores().iter().filter(|it| it.is_visible()).map(|it| it.store.chunk_count(self.lane)).sum()
     }
 
     /// Returns true if a leaving device of a visible store has a chunk, whether or not a stripe lists it.
     pub fn has_leaving_chunks(&self) -> bool {
-        self.stores.iter().any(|it| it.is_visible() && it.store.has_leaving_chunks(self.lane))
-    }
-
-    /// Returns the state of the working stores on which compaction of the stripes would free space.
-    pub fn infos(&self) -> impl Iterator<Item = StoreInfo> {
-        let stores = if self.is_empty() { &[] } else { &self.stores[..] };
-        // The store of a replica already tells the state of a pool that has both.
-        let homes =
-            stores.iter().filter(|it| it.indexes.active != 0 && !(it.is_colocated() && it.has_replica));
-        let homes = homes.filter(|it| it.store.can_hold(0));
-        homes.map(|it| it.store.info())
+        self.stores().iter().any(|it| it.is_visible() && it.store.has_leaving_chunks(self.lane))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -407,36 +406,39 @@ impl<C: Chunks> Stripes<C> {
     pub fn source(&self, segment: SegmentId) -> Option<StripeSource> {
         let sources = self.by_source.borrow();
         let Source { shard: (stripe, index), secret } = sources.get(&segment)?;
-        Some(StripeSource { stripe: Arc::clone(&stripe.record), index: *index, secret: *secret })
+        Some(StripeSource {
+            stripe: Arc::clone(&stripe.record),
+            index: *index,
+            secret: *secret,
+            stores: stripe.stores.borrow().clone(),
+        })
     }
 
     /// Registers a source that a checkpoint has saved with the `list` of its stripe, and locates the shards. Returns false
     /// if it contradicts another source.
     pub fn restore(&self, segment: SegmentId, source: &StripeSource, list: &ChunkList) -> bool {
-        let code = source.stripe.code;
         let known = self.get(source.stripe.number);
-        let must_locate = known.as_ref().is_none_or(|known| *known.list.borrow() != *list);
-        let stripe = known.unwrap_or_else(|| {
-            self.new_stripe(Arc::clone(&source.stripe), list.clone(), vec![None; code.shards()])
-        });
-        let has_valid_indexes = list.iter().all(|(index, _)| usize::from(index) < code.shards());
+        let differs = known.as_ref().is_some_and(|known| *known.list.borrow() != *list);
+        let must_locate = known.is_none() || differs;
+        let stripe = known.unwrap_or_else(|| self.new_stripe(Arc::clone(&source.stripe)));
+        let has_valid_indexes =
+            list.iter().all(|(index, _)| usize::from(index) < source.stripe.code.shards());
         if stripe.record != source.stripe || self.of(segment).is_some() || !has_valid_indexes {
             return false;
         }
-        if *stripe.list.borrow() != *list {
-            // A shard was copied while the checkpoint saved the sources. The next checkpoint saves the newer list with all.
-            let mut merged = stripe.list.borrow_mut();
-            for (index, creation) in list.iter() {
-                if merged.get(index) < Some(creation) {
-                    merged.insert(index, creation);
-                }
+        for (index, creation) in list.iter() {
+            if stripe.list.borrow().get(index) < Some(creation) {
+                stripe.set_listed(index, source.stores[usize::from(index)], creation);
             }
+        }
+        if differs {
+            // A shard was copied while the checkpoint saved the sources. The next checkpoint saves the newer list with all.
             self.uncommitted.note(stripe.record.number, ListChange::Correction);
         }
+        self.add_source(&stripe, source.index, segment, source.secret);
         if must_locate {
             self.locate(&stripe);
         }
-        self.add_source(&stripe, source.index, segment, source.secret);
         true
     }
 
@@ -449,16 +451,21 @@ impl<C: Chunks> Stripes<C> {
 
     /// Returns true if a node or a device that may return can have a shard of `stripe` that reads cannot use now.
     pub fn may_regain_shard(&self, stripe: &Stripe<C::Chunk>) -> bool {
-        stripe.chunk_list().iter().any(|(index, creation)| {
-            let id = ChunkId::shard(self.lane, stripe.record.number, index, creation);
-            let may_have = |it: &TrackedStore<C>| {
+        let stores = self.stores();
+        // A further store of its copyset may have a copy that an earlier owner has not committed.
+        let further = self.copyset_of(stripe).without(stripe.listed_stores());
+        let lacking =
+            stripe.indexes().filter(|index| stripe.shard(*index).is_none_or(|it| it.chunk.is_failing()));
+        lacking.filter_map(|index| stripe.listed_id(self.lane, index)).any(|id| {
+            let may_have = |it: &Rc<TrackedStore<C>>| {
                 // The chunk may not have been located since its device has returned.
-                let is_pending =
-                    || it.store.open(id).is_some_and(|chunk| !chunk.is_failing() || !chunk.is_local());
+                let is_pending = || {
+                    let chunk = it.store.open(id).filter(|_| it.number == id.ordinal);
+                    chunk.is_some_and(|chunk| !chunk.is_failing() || !chunk.is_local())
+                };
                 !it.is_visible() || it.store.may_hide_chunks(self.lane.key) || is_pending()
             };
-            stripe.shard(index).is_none_or(|shard| shard.chunk.is_failing())
-                && self.stores.iter().filter(|it| it.indexes.held() >> index & 1 == 1).any(may_have)
+            stores.iter().filter(|it| it.number == id.ordinal || further.contains(it.number)).any(may_have)
         })
     }
 
@@ -473,6 +480,7 @@ impl<C: Chunks> Stripes<C> {
         if self.all.borrow_mut().insert(stripe.record.number, Rc::clone(stripe)).is_none() {
             self.count_code(stripe.record.code, 1);
         }
+        self.count_dependents(stripe);
         stripe.mark_changed();
         self.changed_ranges.mark(segment);
         let previous =
@@ -492,83 +500,38 @@ impl<C: Chunks> Stripes<C> {
     /// Finds the listed chunk of each shard of `stripe`. If that is on no working device, takes any other complete chunk
     /// of the shard. Retains the last handle of a shard that no store shows.
     pub fn locate(&self, stripe: &Stripe<C::Chunk>) {
-        let StripeRecord { number, length, .. } = *stripe.record;
-        for (index, current) in (0..).zip(stripe.shards.borrow_mut().iter_mut()) {
-            let stores = self.stores.iter().enumerate().filter(|(_, store)| store.may_have(index));
-            let chunks = stores.flat_map(|store| {
-                store.1.store.chunks_of(self.lane, number).into_iter().map(move |stat| (store, stat))
+        let (stores, StripeRecord { number, length, .. }) = (self.stores(), &*stripe.record);
+        let open = |store: &TrackedStore<C>, ChunkStat { id, sealed, .. }| {
+            sealed.filter(|seal| seal.length == *length && store.is_visible())?;
+            Some(Shard::new(store.store.open(id)?, id))
+        };
+        let mut all_chunks = None;
+        // The writer of a claimed shard decides which chunk is used.
+        for index in stripe.indexes().filter(|index| !self.claimed.borrow().contains_key(&(*number, *index)))
+        {
+            let listed_id = stripe.listed_id(self.lane, index);
+            let listed = listed_id.and_then(|id| {
+                let store = stores.get(id.ordinal)?;
+                open(store, store.store.stat(id)?).filter(|shard| !shard.chunk.is_failing())
             });
-            let found = chunks.filter_map(|((at, it), ChunkStat { id, sealed, .. })| {
-                sealed.filter(|seal| seal.length == length && id.ordinal == index)?;
-                let mut shard = Shard::new(it.store.open(id)?, at, id);
-                if let Some(same) = current.as_ref().filter(|current| current.is_same(&shard)) {
-                    shard = Shard { chunk: shard.chunk, ..*same };
-                }
-                shard.is_listed = stripe.list.borrow().get(index) == Some(id.creation);
-                Some(((!shard.chunk.is_failing(), shard.is_listed, id.creation), shard))
+            let found = listed.or_else(|| {
+                let chunks = all_chunks.get_or_insert_with(|| self.chunks_of(*number));
+                let chunks = chunks.iter().filter(|(_, stat)| stat.id.shard_index() == index);
+                let shards = chunks.filter_map(|(store, stat)| open(store, *stat));
+                shards.max_by_key(|it| (!it.chunk.is_failing(), Some(it.id) == listed_id, it.id.creation))
             });
-            // The writer of a claimed shard decides which chunk is used.
-            if let Some((_, best)) = found.max_by_key(|(rank, _)| *rank)
-                && !self.claimed.borrow().contains(&(number, index))
-            {
-                if current.as_ref().is_none_or(|it| !it.is_same(&best) || it.is_usable() != best.is_usable())
-                {
-                    stripe.mark_changed();
-                }
-                *current = Some(best);
+            let Some(mut found) = found else { continue };
+            let current = &mut stripe.shards.borrow_mut()[usize::from(index)];
+            if let Some(same) = current.as_ref().filter(|current| current.id == found.id) {
+                found = Shard { chunk: found.chunk, ..*same };
             }
+            found.is_listed = Some(found.id) == listed_id;
+            if current.as_ref().is_none_or(|it| it.id != found.id || it.is_usable() != found.is_usable()) {
+                stripe.mark_changed();
+            }
+            *current = Some(found);
         }
-    }
-
-    /// Returns true if shard `index` of `stripe` needs no rebuild: it is usable, and on the store where it belongs.
-    pub fn is_placed(&self, stripe: &Stripe<C::Chunk>, index: u8) -> bool {
-        self.is_at_home(stripe, index, Shard::is_usable)
-    }
-
-    /// Returns true if shard `index` of `stripe` is on the store where it belongs, is not leaving, and satisfies `condition`.
-    pub fn is_at_home(
-        &self,
-        stripe: &Stripe<C::Chunk>,
-        index: u8,
-        condition: impl Fn(&Shard<C::Chunk>) -> bool,
-    ) -> bool {
-        let shard = &stripe.shards.borrow()[usize::from(index)];
-        shard.as_ref().is_some_and(|shard| {
-            condition(shard) && self.stores[shard.store].is_home_of(index) && !shard.chunk.is_leaving()
-        })
-    }
-
-    /// Returns the position of the visible store for new shards with `index`.
-    fn home(&self, index: u8) -> Option<usize> {
-        self.stores.iter().position(|store| store.is_home_of(index) && store.is_visible())
-    }
-
-    /// Returns true if a device is available for shard `index` of a stripe that has the shards in the bit mask `others`.
-    fn has_device(&self, index: u8, others: u32) -> bool {
-        self.home(index).is_some_and(|home| self.stores[home].store.can_hold(others.into()))
-    }
-
-    /// Returns the bit mask of the shards of a new stripe for which there is a device. Ignores free space.
-    pub fn placeable(&self, code: Code) -> u32 {
-        let add = |mask: u32, index: u8| mask | u32::from(self.has_device(index, mask)) << index;
-        (0..code.shards() as u8).fold(0, add)
-    }
-
-    /// Returns true if shard `index` of `stripe` is not healthy at its home, and a source and a device are available.
-    pub fn is_rebuildable(&self, stripe: &Stripe<C::Chunk>, index: u8) -> bool {
-        if self.is_at_home(stripe, index, |shard| shard.is_listed && shard.is_healthy()) {
-            return false;
-        }
-        let is_working = |shard: &Shard<C::Chunk>| !shard.chunk.is_failing();
-        // A failed device is drained because it is still readable.
-        let own = stripe.shard(index).filter(|shard| is_working(shard) || shard.chunk.is_leaving());
-        let others = stripe
-            .indexes()
-            .filter(|other| *other != index && stripe.shard(*other).is_some_and(|it| is_working(&it)));
-        let others = others.fold(0u32, |mask, other| mask | 1 << other);
-        let has_source = others.count_ones() as usize >= stripe.record.code.data()
-            || own.is_some_and(|shard| !shard.is_corrupt);
-        has_source && self.has_device(index, others)
+        self.count_dependents(stripe);
     }
 
     /// Queues `stripe` for verification and repair.
@@ -584,9 +547,9 @@ impl<C: Chunks> Stripes<C> {
 
     /// Waits until a stripe awaits verification, or a store must be listed or swept.
     pub async fn wait_for_work(&self) {
-        let needs_care = |store: &TrackedStore<C>| !store.is_visible() || store.may_have_garbage.get();
+        let needs_care = |store: &Rc<TrackedStore<C>>| !store.is_visible() || store.may_have_garbage.get();
         self.work
-            .wait_until(|| !self.suspects.borrow().is_empty() || self.stores.iter().any(needs_care))
+            .wait_until(|| !self.suspects.borrow().is_empty() || self.stores().iter().any(needs_care))
             .await;
     }
 }

@@ -4,13 +4,14 @@ use std::rc::Rc;
 
 use super::{Shard, Stripe, Stripes};
 use crate::chunks::Chunks;
+use crate::ids::StoreSet;
 
 /// The state of a lane's stripes, as far as it is known without device I/O.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardStatus {
     /// The number of stripes.
     pub stripes: u64,
-    /// The stripes that lack a usable shard. Shards on draining stores count.
+    /// The stripes that lack a usable shard. Shards on leaving stores count.
     pub degraded_stripes: u64,
     /// The size of the data shards of the degraded stripes, in bytes.
     pub degraded_bytes: u64,
@@ -20,14 +21,13 @@ pub struct ShardStatus {
     pub unreadable_stripes: u64,
     /// The lowest number of further shards that any stripe can lose; `None` if there is no stripe.
     pub spare_min: Option<usize>,
-    /// Bit mask of the indexes at which some stripe lacks a usable shard.
-    pub incomplete: u32,
-    /// Bit mask of the indexes at which some stripe lacks a usable shard on the store where it belongs. The draining
-    /// stores of all other indexes are not needed.
-    pub unplaced: u32,
-    /// The size of the shards that are missing, corrupt or on draining stores, in bytes.
+    /// The regular stores that lack a shard which no leaving store has instead.
+    pub incomplete: StoreSet,
+    /// The leaving stores of which no recovery needs anything.
+    pub vacated: StoreSet,
+    /// The size of the shards that are missing, corrupt or on leaving stores, in bytes.
     pub rebuild_bytes: u64,
-    /// The part of `rebuild_bytes` that is usable on draining stores.
+    /// The part of `rebuild_bytes` that is usable on leaving stores.
     pub moving_bytes: u64,
     /// The shards that the rebuild can write now.
     pub rebuildable_shards: u64,
@@ -44,8 +44,7 @@ impl ShardStatus {
         self.undersized_stripes += other.undersized_stripes;
         self.unreadable_stripes += other.unreadable_stripes;
         self.spare_min = self.spare_min.into_iter().chain(other.spare_min).min();
-        self.incomplete |= other.incomplete;
-        self.unplaced |= other.unplaced;
+        self.incomplete = self.incomplete.with(other.incomplete);
         self.rebuild_bytes += other.rebuild_bytes;
         self.moving_bytes += other.moving_bytes;
         self.rebuildable_shards += other.rebuildable_shards;
@@ -53,9 +52,11 @@ impl ShardStatus {
 }
 
 impl<C: Chunks> Stripes<C> {
-    /// Returns the status of `stripes`, except for [`ShardStatus::outdated_stripes`].
-    pub fn status(&self, stripes: &[Rc<Stripe<C::Chunk>>]) -> ShardStatus {
-        let mut status = ShardStatus::default();
+    /// Returns the status of `stripes`, except for [`ShardStatus::outdated_stripes`] and [`ShardStatus::vacated`]. If the lane
+    /// has several copysets for stripes, also returns how many of `stripes` belong on each.
+    pub fn status(&self, stripes: &[Rc<Stripe<C::Chunk>>]) -> (ShardStatus, Vec<u64>) {
+        let (mut status, copysets) = (ShardStatus::default(), &self.stores().copysets);
+        let mut counts = vec![0; if copysets.len() > 1 { copysets.len() } else { 0 }];
         for stripe in stripes {
             let (code, length) = (stripe.record.code, u64::from(stripe.record.length));
             let usable = stripe.count(Shard::is_usable);
@@ -68,18 +69,36 @@ impl<C: Chunks> Stripes<C> {
                 status.degraded_stripes += 1;
                 status.degraded_bytes += length * code.data() as u64;
             }
-            for index in stripe.indexes().filter(|index| !self.is_placed(stripe, *index)) {
-                let has_home = self.stores.iter().any(|store| store.is_home_of(index));
-                let bytes = if has_home { length } else { 0 };
-                status.unplaced |= 1 << index;
-                status.rebuild_bytes += bytes;
-                status.rebuildable_shards += u64::from(self.is_rebuildable(stripe, index));
-                match stripe.shard(index).is_some_and(|shard| shard.is_usable()) {
-                    true => status.moving_bytes += bytes,
-                    false => status.incomplete |= 1 << index,
-                }
+            let copyset = self.copyset_of(stripe);
+            counts.iter_mut().zip(copysets).for_each(|(count, it)| *count += u64::from(*it == copyset));
+            self.add_work(&mut status, stripe, copyset);
+        }
+        (status, counts)
+    }
+
+    /// Adds the shards of `stripe` to `status` that are not usable on a store of its `copyset`.
+    fn add_work(&self, status: &mut ShardStatus, stripe: &Stripe<C::Chunk>, copyset: StoreSet) {
+        let is_usable = |index: &u8| stripe.shard(*index).is_some_and(|shard| shard.is_usable());
+        let unplaced =
+            stripe.indexes().filter(|index| !Self::is_within(stripe, *index, copyset, Shard::is_usable));
+        let (moving, lacking): (Vec<u8>, Vec<u8>) = unplaced.partition(is_usable);
+        if moving.is_empty() && lacking.is_empty() {
+            return;
+        }
+        // A store that is down is the likely cause of a missing shard. A stripe of a wider code has too few free stores.
+        let free = copyset.without(stripe.listed_stores());
+        let available = self.available_among(free);
+        let mut free = free.without(available).iter().chain(available.iter());
+        for &index in lacking.iter().chain(&moving) {
+            let listed = stripe.listed_store(index).filter(|number| copyset.contains(*number));
+            let Some(store) = listed.or_else(|| free.next()) else { continue };
+            let length = u64::from(stripe.record.length);
+            status.rebuild_bytes += length;
+            status.rebuildable_shards += u64::from(self.target_of(stripe, index).is_some());
+            match is_usable(&index) {
+                true => status.moving_bytes += length,
+                false => status.incomplete = status.incomplete.with(StoreSet::single(store)),
             }
         }
-        status
     }
 }

@@ -2,7 +2,9 @@
 //!
 //! A chunk that no stripe lists is garbage, whichever crash or error has left it. A sweep of its store deletes it.
 
+use std::collections::btree_map::Entry;
 use std::future::Future;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_env::join::join;
@@ -10,38 +12,41 @@ use ashlar_env::timeout::with_deadline;
 
 use super::{Shard, Stripe, Stripes, TrackedStore, is_outage};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Reserve, Seal, StoreError, timeout_error};
-use crate::format::chunk_list::ChunkList;
 use crate::format::stripe::StripeRecord;
-use crate::ids::{ChunkId, CreationNumber, Epoch, SegmentId, SegmentSecret};
+use crate::ids::{ChunkId, CreationNumber, Epoch, SegmentId, SegmentSecret, StoreSet};
 use crate::uncommitted::ListChange;
 
 /// Maximum number of deletions in flight.
 const CONCURRENT_DELETES: usize = 24;
 
-/// The exclusive right to write one shard on the store where it belongs.
+/// A chunk with its store.
+type StoredChunk<C> = (Rc<TrackedStore<C>>, ChunkStat);
+
+/// The exclusive right to write one shard, and to write a shard of that stripe to one store.
 pub(crate) struct Claim<'a, C: Chunks> {
     stripes: &'a Stripes<C>,
     id: ChunkId,
-    store: usize,
+    creation: CreationNumber,
+    store: Rc<TrackedStore<C>>,
     /// True until a stripe lists the new chunk.
     leaves_garbage: bool,
 }
 
 impl<C: Chunks> Drop for Claim<'_, C> {
     fn drop(&mut self) {
-        self.stripes.claimed.borrow_mut().remove(&(self.id.segment, self.id.ordinal));
+        self.stripes.claimed.borrow_mut().remove(&(self.id.segment, self.id.shard_index()));
         if self.leaves_garbage {
-            self.stripes.note_garbage(self.store);
+            self.stripes.note_garbage(&self.store);
         }
     }
 }
 
 impl<C: Chunks> Claim<'_, C> {
-    /// Durably creates the shard's chunk. With `is_urgent`, it may use the GC reserve of a store with a replica.
+    /// Durably creates the shard's chunk. With `is_urgent`, it may use the GC reserve of a pool with a replica.
     pub async fn create(&self, epoch: Epoch, is_urgent: bool) -> Result<C::Chunk, StoreError> {
-        let tracked @ TrackedStore { store, has_replica, .. } = &self.stripes.stores[self.store];
-        tracked.assert_fenced(epoch);
-        match is_urgent && *has_replica {
+        self.store.assert_fenced(epoch);
+        let store = &self.store.store;
+        match is_urgent && self.stripes.stores().beside_replicas.contains(self.id.ordinal) {
             true => store.create_reserved(self.id, epoch, SegmentSecret::NONE, Reserve::Gc).await,
             false => store.create(self.id, epoch, SegmentSecret::NONE).await,
         }
@@ -54,56 +59,66 @@ impl<C: Chunks> Claim<'_, C> {
         epoch: Epoch,
         length: u32,
     ) -> impl Future<Output = Result<(), StoreError>> {
-        self.stripes.seal_on(self.store, chunk, epoch, length)
+        self.store.assert_fenced(epoch);
+        chunk.seal(epoch, Seal { length })
     }
 
     /// Lists the sealed `chunk` as the shard of `stripe`, in place of any other. Returns its ID. The sweep spares the older
     /// chunk until a checkpoint with the new list is committed.
     pub fn replace(mut self, stripe: &Stripe<C::Chunk>, chunk: C::Chunk) -> ChunkId {
-        let ChunkId { segment: number, ordinal: index, creation, .. } = self.id;
-        let old = stripe.shards.borrow_mut()[usize::from(index)].replace(self.shard(chunk));
-        let is_move = old.is_some_and(|old| old.is_usable());
-        stripe.list.borrow_mut().insert(index, creation);
-        self.stripes.uncommitted.note(number, if is_move { ListChange::Move } else { ListChange::Repair });
+        let is_move = self.list(stripe, chunk).is_some_and(|old| old.is_usable());
+        let change = if is_move { ListChange::Move } else { ListChange::Repair };
+        self.stripes.uncommitted.note(self.id.segment, change);
+        self.stripes.count_dependents(stripe);
         stripe.mark_changed();
         self.leaves_garbage = stripe.sources().is_empty();
         self.id
     }
 
-    fn shard(&self, chunk: C::Chunk) -> Shard<C::Chunk> {
-        Shard::new(chunk, self.store, self.id)
+    /// Makes `chunk` the listed chunk of the shard, and returns the chunk that was in use before.
+    fn list(&self, stripe: &Stripe<C::Chunk>, chunk: C::Chunk) -> Option<Shard<C::Chunk>> {
+        let index = self.id.shard_index();
+        stripe.set_listed(index, self.id.ordinal, self.creation);
+        stripe.shards.borrow_mut()[usize::from(index)].replace(Shard::new(chunk, self.id))
     }
 }
 
 impl<C: Chunks> Stripes<C> {
-    /// Claims shard `index` of stripe `number`, for a chunk with the number `creation`. Returns `None` if another task has
-    /// claimed it, or if its store is not visible.
-    pub fn claim(&self, number: SegmentId, index: u8, creation: CreationNumber) -> Option<Claim<'_, C>> {
-        let store = self.home(index)?;
-        let id = ChunkId::shard(self.lane, number, index, creation);
-        let is_free = self.claimed.borrow_mut().insert((number, index));
-        is_free.then(|| Claim { stripes: self, id, store, leaves_garbage: true })
+    /// Claims shard `index` of stripe `number`, for a chunk with `creation` in the store `store_number`. Returns `None` if
+    /// another task has claimed that shard, or if the store is not visible or takes no new chunks.
+    pub fn claim(
+        &self,
+        number: SegmentId,
+        index: u8,
+        store_number: u8,
+        creation: CreationNumber,
+    ) -> Option<Claim<'_, C>> {
+        let stores = self.stores();
+        let store =
+            stores.get(store_number).filter(|it| it.is_visible() && stores.regular.contains(store_number))?;
+        let mut claimed = self.claimed.borrow_mut();
+        let Entry::Vacant(entry) = claimed.entry((number, index)) else { return None };
+        entry.insert(store_number);
+        let id = ChunkId::shard(self.lane, number, index, store_number, creation);
+        Some(Claim { stripes: self, id, creation, store: Rc::clone(store), leaves_garbage: true })
+    }
+
+    /// Returns the stores to which other shards of stripe `number` than shard `index` are being written.
+    pub(super) fn claimed_stores(&self, number: SegmentId, index: u8) -> StoreSet {
+        let claimed = self.claimed.borrow();
+        let claims = claimed.range((number, 0)..=(number, u8::MAX));
+        claims.filter(|((_, other), _)| *other != index).map(|(_, store)| *store).collect()
     }
 
     /// Repeats the seal of shard `index` of `stripe`, which has its store verify and repair the slot header. Skips a shard
     /// on a failed device.
     pub async fn reseal(&self, stripe: &Stripe<C::Chunk>, index: u8, epoch: Epoch) -> Result<(), StoreError> {
-        match stripe.shard(index).filter(|shard| !shard.chunk.is_failing()) {
-            Some(shard) => self.seal_on(shard.store, &shard.chunk, epoch, stripe.record.length).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Seals `chunk`, which is on the store at position `store`.
-    fn seal_on(
-        &self,
-        store: usize,
-        chunk: &C::Chunk,
-        epoch: Epoch,
-        length: u32,
-    ) -> impl Future<Output = Result<(), StoreError>> {
-        self.stores[store].assert_fenced(epoch);
-        chunk.seal(epoch, Seal { length })
+        let Some(shard) = stripe.shard(index).filter(|shard| !shard.chunk.is_failing()) else {
+            return Ok(());
+        };
+        let Some(store) = self.stores().get(shard.id.ordinal).cloned() else { return Ok(()) };
+        store.assert_fenced(epoch);
+        shard.chunk.seal(epoch, Seal { length: stripe.record.length }).await
     }
 
     /// Registers a new stripe with at least k `shards`, which are all sealed. `sources` are its segments that
@@ -115,14 +130,11 @@ impl<C: Chunks> Stripes<C> {
         sources: &[(u8, SegmentId, SegmentSecret)],
     ) {
         assert!(shards.len() >= record.code.data(), "stripe {} cannot be decoded", record.number.0);
-        let mut by_index = vec![None; record.code.shards()];
-        let mut list = ChunkList::default();
+        let stripe = self.new_stripe(Arc::new(record));
         for (mut claim, chunk) in shards {
-            list.insert(claim.id.ordinal, claim.id.creation);
+            claim.list(&stripe, chunk);
             claim.leaves_garbage = sources.is_empty();
-            by_index[usize::from(claim.id.ordinal)] = Some(claim.shard(chunk));
         }
-        let stripe = self.new_stripe(Arc::new(record), list, by_index);
         sources
             .iter()
             .for_each(|(index, segment, secret)| self.add_source(&stripe, *index, *segment, *secret));
@@ -152,7 +164,8 @@ impl<C: Chunks> Stripes<C> {
             }
             self.all.borrow_mut().remove(&stripe.record.number);
             self.count_code(stripe.record.code, -1);
-            chunks.extend(self.chunks_of(stripe.record.number).map(|(at, stat)| (at, stat.id)));
+            self.count_dependents(&stripe);
+            chunks.extend(self.chunks_of(stripe.record.number));
         }
         self.delete(&chunks, epoch, timer).await
     }
@@ -168,26 +181,26 @@ impl<C: Chunks> Stripes<C> {
         timer: impl Fn() -> T,
     ) -> Result<(), StoreError> {
         let chunks = numbers.iter().flat_map(|number| self.chunks_of(*number));
-        let garbage: Vec<_> =
-            chunks.filter(|(at, stat)| self.is_garbage(*at, stat)).map(|(at, stat)| (at, stat.id)).collect();
+        let garbage: Vec<_> = chunks.filter(|(_, stat)| self.is_garbage(stat)).collect();
         self.delete(&garbage, epoch, timer).await
     }
 
-    /// Returns the chunks of stripe `number` on the visible stores, each with the position of its store.
-    fn chunks_of(&self, number: SegmentId) -> impl Iterator<Item = (usize, ChunkStat)> {
-        let visible = self.stores.iter().enumerate().filter(|(_, store)| store.is_visible());
-        visible.flat_map(move |(at, it)| {
-            it.store.chunks_of(self.lane, number).into_iter().map(move |stat| (at, stat))
-        })
+    /// Returns the chunks of stripe `number` on the visible stores.
+    pub(super) fn chunks_of(&self, number: SegmentId) -> Vec<StoredChunk<C>> {
+        let in_store = |it: &Rc<TrackedStore<C>>| {
+            let store = Rc::clone(it);
+            it.store.chunks_of(self.lane, number).into_iter().map(move |stat| (Rc::clone(&store), stat))
+        };
+        self.stores().iter().filter(|store| store.is_visible()).flat_map(in_store).collect()
     }
 
     /// Has the next sweep examine all stores.
     pub fn request_sweep(&self) {
-        (0..self.stores.len()).for_each(|store| self.note_garbage(store));
+        self.stores().iter().for_each(|store| self.note_garbage(store));
     }
 
-    fn note_garbage(&self, store: usize) {
-        self.stores[store].may_have_garbage.set(true);
+    fn note_garbage(&self, store: &TrackedStore<C>) {
+        store.may_have_garbage.set(true);
         self.work.notify();
     }
 
@@ -200,16 +213,14 @@ impl<C: Chunks> Stripes<C> {
         epoch: Epoch,
         timer: impl Fn() -> T,
     ) -> Result<(), StoreError> {
-        for (at, store) in self.stores.iter().enumerate() {
+        for store in self.stores().iter() {
             if !store.may_have_garbage.take() {
                 continue;
             }
-            for stat in
-                store.list(self.lane, 0, self.slice_items.get(), |stat| self.is_garbage(at, stat)).await
-            {
+            for stat in store.list(self.lane, 0, self.slice_items.get(), |stat| self.is_garbage(stat)).await {
                 // The listed chunk may have failed during the previous deletion.
-                if self.is_garbage(at, &stat) {
-                    self.delete(&[(at, stat.id)], epoch, &timer).await?;
+                if self.is_garbage(&stat) {
+                    self.delete(&[(Rc::clone(store), stat)], epoch, &timer).await?;
                     if store.may_have_garbage.get() {
                         break;
                     }
@@ -219,17 +230,18 @@ impl<C: Chunks> Stripes<C> {
         Ok(())
     }
 
-    /// Returns true if no stripe needs the chunk `stat` of the store at position `store`.
+    /// Returns true if no stripe needs the chunk `stat`.
     ///
     /// An unlisted chunk is retained while it may be the only one of its shard, as for replicas.
-    fn is_garbage(&self, store: usize, stat: &ChunkStat) -> bool {
-        let (number, index) = (stat.id.segment, stat.id.ordinal);
-        if self.claimed.borrow().contains(&(number, index)) {
+    fn is_garbage(&self, stat: &ChunkStat) -> bool {
+        let (number, index) = (stat.id.segment, stat.id.shard_index());
+        if self.claimed.borrow().contains_key(&(number, index)) {
             return false;
         }
-        let stripe = self.get(number).filter(|stripe| stripe.indexes().contains(&index));
-        let Some(stripe) = stripe.filter(|_| self.stores[store].may_have(index)) else { return true };
-        let is_listed = stripe.list.borrow().get(index) == Some(stat.id.creation);
+        let Some(stripe) = self.get(number).filter(|stripe| stripe.indexes().contains(&index)) else {
+            return true;
+        };
+        let is_listed = stripe.listed_id(self.lane, index) == Some(stat.id);
         let has_other = |shard: Shard<_>| {
             shard.id != stat.id && (shard.is_usable() || (!shard.is_listed && shard.is_healthy()))
         };
@@ -240,26 +252,26 @@ impl<C: Chunks> Stripes<C> {
         }
     }
 
-    /// Deletes `chunks`, each given with the position of its store. Leaves those of an unresponsive store to a sweep.
+    /// Deletes `chunks`. Leaves those of an unresponsive store to a sweep.
     async fn delete<T: Future<Output = ()>>(
         &self,
-        chunks: &[(usize, ChunkId)],
+        chunks: &[StoredChunk<C>],
         epoch: Epoch,
         timer: impl Fn() -> T,
     ) -> Result<(), StoreError> {
         let mut unresponsive = Vec::new();
         for batch in chunks.chunks(CONCURRENT_DELETES) {
-            let batch = batch.iter().filter(|(store, _)| !unresponsive.contains(store));
-            let deletes = batch.map(|&(store, id)| {
-                self.stores[store].assert_fenced(epoch);
-                let deleted = with_deadline(timer(), self.stores[store].store.delete(id, epoch));
+            let batch = batch.iter().filter(|(store, _)| !unresponsive.contains(&store.number));
+            let deletes = batch.map(|(store, stat)| {
+                store.assert_fenced(epoch);
+                let deleted = with_deadline(timer(), store.store.delete(stat.id, epoch));
                 async move { (store, deleted.await.unwrap_or_else(|| Err(timeout_error()))) }
             });
             for (store, deleted) in join(deletes).await {
                 match deleted {
                     Err(fenced @ StoreError::Fenced { .. }) => return Err(fenced),
                     Err(error) if is_outage(&error) => {
-                        unresponsive.push(store);
+                        unresponsive.push(store.number);
                         self.note_garbage(store);
                     }
                     // A failed device cannot delete its chunks.
@@ -276,20 +288,18 @@ mod tests {
     use std::future::pending;
 
     use super::*;
-    use crate::chunks::Ordinals;
+    use crate::layout::Layout;
     use crate::store::testing::{EPOCH, LANE, TestStore, assert_trips, with_store};
-    use crate::stripe::ShardStore;
 
     const NUMBER: SegmentId = SegmentId(1);
 
     /// Returns stripes whose only store is not fenced, and the sealed shard 0 on that store.
     async fn unfenced(store: TestStore) -> (Stripes<TestStore>, Shard<<TestStore as Chunks>::Chunk>) {
-        let id = ChunkId::shard(LANE.shards(), NUMBER, 0, CreationNumber::ORIGINAL);
+        let id = ChunkId::shard(LANE.shards(), NUMBER, 0, 0, CreationNumber::ORIGINAL);
         let chunk = Chunks::create(&store, id, EPOCH, SegmentSecret::NONE).await.unwrap();
         chunk.seal(EPOCH, Seal { length: 0 }).await.unwrap();
-        let indexes = Ordinals { active: 1, retained: 0 };
-        let stripes = Stripes::new(LANE, vec![ShardStore { store, indexes, has_replica: false }]);
-        (stripes, Shard::new(chunk, 0, id))
+        let stripes = Stripes::new(LANE, &Layout::on_nodes([0]).with_shards_on([0]), vec![store]);
+        (stripes, Shard::new(chunk, id))
     }
 
     #[test]
@@ -301,12 +311,15 @@ mod tests {
                     if let Some(fence) = fence {
                         stripes.refresh_stores(fence, 0, true, pending(), pending()).await.unwrap();
                     }
-                    let copy = ChunkId { creation: CreationNumber::of_copy(EPOCH, 1).unwrap(), ..id };
-                    let claim = Claim { stripes: &stripes, id: copy, store: 0, leaves_garbage: false };
+                    let store = Rc::clone(stripes.stores().get(0).unwrap());
+                    let stored = (Rc::clone(&store), Chunks::stat(&store.store, id).unwrap());
+                    let creation = CreationNumber::of_copy(EPOCH, 32).unwrap();
+                    let id = ChunkId { creation, ..id };
+                    let claim = Claim { stripes: &stripes, id, creation, store, leaves_garbage: false };
                     match change {
                         "create" => drop(claim.create(EPOCH, false).await.unwrap()),
                         "seal" => claim.seal(&chunk, EPOCH, 0).await.unwrap(),
-                        _ => stripes.delete(&[(0, id)], EPOCH, pending).await.unwrap(),
+                        _ => stripes.delete(&[stored], EPOCH, pending).await.unwrap(),
                     }
                 })
             };

@@ -130,7 +130,10 @@ impl LastKnown {
             return Some(LastKnownSpaceView { age_ms: Some(age_ms), space });
         }
         let replica_bytes = group.usage.bytes.saturating_mul(group.policy.replicas.into());
-        let shard_bytes = group.usage.shard_bytes.saturating_mul(group.shard_nodes.len() as u64);
+        let shard_bytes = group
+            .usage
+            .shard_bytes
+            .saturating_mul(group.copyset_size(ashlar_state::StoreKind::Shards).into());
         // The state cannot tell an empty group from one that has not reported.
         let bytes = Some(replica_bytes.saturating_add(shard_bytes)).filter(|bytes| *bytes > 0)?;
         let space = SpaceView { physical_bytes: Some(bytes), ..SpaceView::default() };

@@ -576,7 +576,7 @@ impl ControlHandle {
     /// owner, or else another that the failure domains permit; the data follows in the background.
     pub async fn move_group(&self, group: &Name, to: NodeId) -> Result<Applied, ApiError> {
         let (state, action) = (self.state(), Action::MoveGroup { group: group.clone(), to });
-        let Some(current) = state.catalog().groups().get(group).filter(|it| it.spans_nodes()) else {
+        let Some(current) = state.catalog().groups().get(group).filter(|it| it.admits(to)) else {
             return self.submit(action).await;
         };
         if let Some(pinned) = current.pinned.filter(|pinned| *pinned != to) {
@@ -588,7 +588,8 @@ impl ControlHandle {
         sources.sort_by_key(|node| *node != current.owner);
         let mut refusal = None;
         for from in sources.into_iter().filter(|_| !current.is_replica_node(to)) {
-            let replace = Action::ReplaceStore { group: group.clone(), from, to, cause: MoveCause::Locality };
+            let (kind, cause) = (ashlar_state::StoreKind::Replicas, MoveCause::Locality);
+            let replace = Action::ReplaceStore { group: group.clone(), kind, from, to, cause };
             match self.submit(replace).await {
                 Ok(_) => {
                     let impact = "a replica of the group is moving to the node";

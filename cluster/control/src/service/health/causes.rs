@@ -123,7 +123,7 @@ impl<'a> Faults<'a> {
             for (name, group) in state.catalog().stored_groups_of(node).chain(owned) {
                 let health = own_health(state, live, name, group);
                 let placement = placement_health(state, live, name, group);
-                let depends_on_node = group.owner == node && (!is_storage || !group.spans_nodes());
+                let depends_on_node = group.owner == node && (!is_storage || !group.can_fail_over());
                 if health == Health::Unavailable && (placement == Health::Unavailable || depends_on_node) {
                     found.unavailable.insert(name, group);
                     self.blocked.insert(group.id);
@@ -401,9 +401,9 @@ impl<'a> Faults<'a> {
 /// Returns true if only one replica node of `group` works, and its writes do not go to a spare as well.
 fn writes_single_copy(state: &State, group: &Group) -> bool {
     let regular = group.layout.mask_of(|store| store.role == ashlar_state::StoreRole::Regular);
-    let working = state.placer().working_stores(group) & regular;
+    let working = state.placer().working_stores(group, ashlar_state::StoreKind::Replicas) & regular;
     let mut last_runs = group.lanes().filter_map(|lane| state.lanes().record(lane, 0)?.runs.last());
-    group.spans_nodes()
+    group.can_fail_over()
         && group.policy.min_replicas == 1
         && working.count_ones() == 1
         && (last_runs.any(|run| run.replicas.count_ones() == 1)

@@ -6,7 +6,7 @@ use super::{listing, own_health};
 use crate::service::Live;
 use ashlar_api::codes::data;
 use ashlar_api::{Finding, Health, Severity};
-use ashlar_state::{Dependency, FailureDomain, Group, Name, State, Volume};
+use ashlar_state::{Dependency, Group, Name, State, Volume};
 
 /// Describes the groups that the group `name` needs and that are not ok.
 pub(super) fn dependency_findings(state: &State, live: &Live, name: &Name) -> Vec<Finding> {
@@ -45,11 +45,7 @@ pub(super) fn dependents_finding(state: &State, live: &Live) -> Option<Finding> 
 
 /// Describes a loss that `group` survives and `other` does not, if there is one.
 fn weakness(group: &Group, other: &Group) -> Option<String> {
-    let covers_domain = match &group.failure_domain {
-        FailureDomain::Device => true,
-        FailureDomain::Node => other.spans_nodes(),
-        label @ FailureDomain::Label(_) => other.failure_domain == *label,
-    };
+    let covers_domain = other.failure_domain.implies(&group.failure_domain);
     let (survived, domain) =
         (if covers_domain { other.policy.tolerated_failures() } else { 0 }, &group.failure_domain);
     (survived < group.policy.tolerated_failures()).then(|| match survived {

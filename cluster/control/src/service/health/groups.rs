@@ -99,7 +99,7 @@ pub(super) fn outage_finding(state: &State, live: &Live, name: &Name, group: &Gr
     };
     let reported = live.storage.unavailable.get(&group.id);
     let redundancy = Redundancy::of(state, live, group);
-    if let Some(outage) = redundancy.outage().filter(|_| group.spans_nodes()) {
+    if let Some(outage) = redundancy.outage().filter(|_| !group.is_only_on(group.owner)) {
         let mut finding = unavailable(&redundancy.explain(outage));
         if outage == Outage::BelowMinimum && !group.is_unconfirmed {
             finding = Finding::new(&data::TOO_FEW_REPLICAS, name, finding.cause)
@@ -179,7 +179,10 @@ pub(super) fn is_rebuilding(live: &Live, group: &Group) -> bool {
 /// Describes a group that is degraded.
 pub(super) fn degraded_finding(live: &Live, name: &Name, group: &Group) -> Finding {
     if group.is_spreading() {
-        let cause = format!("Group {name} is being copied into its new failure domain.");
+        let cause = match group.has_moved_disk() {
+            true => format!("Group {name} is being copied off a disk that was moved to another node."),
+            false => format!("Group {name} is being copied into its new failure domain."),
+        };
         Finding::new(&data::GROUP_REBUILDING, name, cause)
     } else if is_rebuilding(live, group) {
         Finding::new(&data::GROUP_REBUILDING, name, format!("Group {name} is being rebuilt."))
@@ -192,8 +195,8 @@ pub(super) fn degraded_finding(live: &Live, name: &Name, group: &Group) -> Findi
 pub(super) fn undersized_finding(state: &State, live: &Live, name: &Name, group: &Group) -> Option<Finding> {
     let stripes = live.storage.undersized_stripes.get(&group.id)?;
     let mut cause = format!("Group {name} has written {stripes} of its stripes with shards missing.");
-    let absent = group.shard_nodes.iter().filter(|node| !super::has_usable_replicas(state, live, **node));
-    let absent: Vec<_> = absent.map(|node| state.membership().node_name(*node)).collect();
+    let absent = group.shard_layout.regular().filter(|it| !super::has_usable_replicas(state, live, it.node));
+    let absent: Vec<_> = absent.map(|store| state.membership().node_name(store.node)).collect();
     if !absent.is_empty() {
         cause += &format!(" The shards on {} cannot be written.", listing("node", absent));
     }
@@ -213,6 +216,6 @@ pub(in crate::service) fn has_full_redundancy(state: &State, live: &Live) -> boo
             && group.usage.incomplete_shards == 0;
         live.storage.groups.contains_key(&group.id)
             && own_health(state, live, name, group) == Health::Ok
-            && (is_recorded || !group.spans_nodes())
+            && (is_recorded || !group.can_fail_over())
     })
 }

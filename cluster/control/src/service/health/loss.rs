@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::{has_usable_replicas, listing};
 use crate::service::{DeviceSurvey, DiskContents, DiskSurvey, Live, LiveRedundancy};
 use ashlar_api::{DataLossView, GroupLossView, LossVerdict};
-use ashlar_state::{Device, ErrorCode, Group, Name, NodeId, Reason, State, Store, StoreRole};
+use ashlar_state::{Device, ErrorCode, Group, Layout, Name, NodeId, Reason, State, Store, StoreRole};
 
 /// Why a group would lose data, or might. The certain causes come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,7 +140,8 @@ fn device_risks<'a>(
         let is_counted = group.owner != node || !live.storage.faults.contains_key(&device.id);
         // The regular stores of a node use different devices for a segment, but any other store may use the same one.
         let is_further = |it: &&Store| it.is_on(node) && (it.node != node || it.role != StoreRole::Regular);
-        let stores = group.replicas_on(node).min(1) + group.layout.stores.iter().filter(is_further).count();
+        let stores =
+            group.layout.regular_count(node).min(1) + group.layout.stores.iter().filter(is_further).count();
         let counted = usize::from(is_counted) * stores.max(1);
         let doubted = group.nodes().filter(|it| *it != node && is_in_doubt(state, live, group, *it)).count();
         match reported_redundancy(live, group) {
@@ -253,31 +254,38 @@ fn risk_without(state: &State, live: &Live, group: &Group, node: NodeId) -> Opti
     }
     // The control state is no evidence: it does not record that a closed group has lost a replica with an abandoned device.
     let Some(reported) = reported_redundancy(live, group) else { return Some(Risk::Unreported) };
-    let LiveRedundancy { incomplete, incomplete_shards: mut lacking_shards, has_stripes, .. } = reported;
-    let mut lost = 0;
-    for other in group.nodes().filter(|it| *it == node || is_in_doubt(state, live, group, *it)) {
-        lost |= group.layout.stores_on(other);
-        lacking_shards |= group.shard_indexes(other);
-    }
-    // The stripes of an earlier code may have a single parity shard.
-    let code = group.policy.erasure_code.filter(|_| !live.storage.outdated_stripes.contains_key(&group.id));
+    let LiveRedundancy { incomplete, incomplete_shards, has_stripes, .. } = reported;
+    let lost_in = |layout: &Layout| {
+        let nodes = layout.nodes().filter(|it| *it == node || is_in_doubt(state, live, group, *it));
+        nodes.fold(0, |mask, node| mask | layout.stores_on(node))
+    };
+    let is_moving = live.storage.moving.contains_key(&group.id);
+    let losses = |layout, incomplete| losses_max(layout, incomplete, lost_in(layout), is_moving);
     let has_shards =
-        !has_stripes || lacking_shards.count_ones() <= code.map_or(1, |code| u32::from(code.parity()));
-    let has_replica = keeps_replica(group, incomplete, lost, live.storage.moving.contains_key(&group.id));
+        match group.policy.erasure_code.filter(|_| !live.storage.outdated_stripes.contains_key(&group.id)) {
+            _ if !has_stripes => true,
+            Some(code) => losses(&group.shard_layout, incomplete_shards) <= code.parity().into(),
+            // The stripes of an earlier code may be on any stores, and may have a single parity shard.
+            None => {
+                let is_degraded = incomplete_shards != 0 || live.storage.degraded.contains_key(&group.id);
+                lost_in(&group.shard_layout).count_ones() + u32::from(is_degraded) <= 1
+            }
+        };
+    let has_replica = losses(&group.layout, incomplete) < group.policy.replicas.into();
     (!has_replica || !has_shards).then_some(Risk::NoCompleteCopy)
 }
 
-/// Returns true if each copyset of `group` keeps a complete replica without the stores in the bit mask `lost`. The owner has
-/// reported the `incomplete` stores, and whether any data `is_moving`.
-fn keeps_replica(group: &Group, incomplete: u64, lost: u64, is_moving: bool) -> bool {
-    let layout = &group.layout;
+/// Returns the highest number of stores of a copyset of `layout` that may lack data without the stores in the bit mask `lost`.
+/// The owner has reported the `incomplete` stores, and whether any data `is_moving`.
+fn losses_max(layout: &Layout, incomplete: u64, lost: u64, is_moving: bool) -> u32 {
     let loses_source = |store: &Store| layout.moves_to(store.number).any(|(it, _)| lost >> it.from & 1 == 1);
     let lacking = incomplete | lost | layout.mask_of(loses_source);
     // A store that leaves without a successor may be the reason that any one other store counts as complete.
     let has_successor =
         |store: &Store| layout.moves.iter().any(|it| it.from == store.number && it.to.is_some());
     let stand_ins = lost & layout.mask_of(|store| is_moving && store.is_leaving() && !has_successor(store));
-    layout.copyset_masks().all(|copyset| (copyset & !lacking).count_ones() > stand_ins.count_ones())
+    layout.copyset_masks().map(|copyset| (copyset & lacking).count_ones()).max().unwrap_or(0)
+        + stand_ins.count_ones()
 }
 
 /// Adds the groups that depend on those with `risks`, and describes all of them. The token is valid only for `subject`.
@@ -343,7 +351,7 @@ mod tests {
         (state, group)
     }
 
-    fn report(group: &Group, incomplete: u64, incomplete_shards: u32) -> Live {
+    fn report(group: &Group, incomplete: u64, incomplete_shards: u64) -> Live {
         let replicas_min = group.replica_nodes().count() - incomplete.count_ones() as usize;
         let has_stripes = group.policy.erasure_code.is_some();
         let mut live = Live::default();
@@ -428,8 +436,9 @@ mod tests {
     fn stripes_need_enough_other_shards() {
         let (state, mut group) = cluster(None, Some("2+1"));
         group.unwritten_lanes.clear();
-        let risk =
-            |lacking| risk_without(&state, &report(&group, 0, group.shard_indexes(lacking)), &group, N3);
+        let risk = |lacking| {
+            risk_without(&state, &report(&group, 0, group.shard_layout.stores_on(lacking)), &group, N3)
+        };
         assert_eq!((risk(N3), risk(N2)), (None, Some(Risk::NoCompleteCopy)));
     }
 }

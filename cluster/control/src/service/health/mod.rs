@@ -82,7 +82,7 @@ fn has_usable_replicas(state: &State, live: &Live, node: NodeId) -> bool {
 /// Returns the health of a group as far as its nodes and devices tell. A group that is idle or was never
 /// written does not notice that it has too few of them.
 fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
-    let (is_available, is_full) = if group.spans_nodes() {
+    let (is_available, is_full) = if !group.is_only_on(group.owner) {
         let redundancy = Redundancy::of(state, live, group);
         (redundancy.outage().is_none(), redundancy.is_full() && !group.is_spreading())
     } else if state.catalog().has_log_volume(name) {
@@ -111,8 +111,8 @@ fn own_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health 
     }
 }
 
-/// Returns true if `node` has replicas of groups that span nodes, but cannot write them.
+/// Returns true if `node` has replicas of groups that other nodes store too, but cannot write them.
 fn has_failed_replicas(state: &State, live: &Live, node: NodeId) -> bool {
     !has_usable_replicas(state, live, node)
-        && state.catalog().stored_groups_of(node).any(|(_, group)| group.spans_nodes())
+        && state.catalog().stored_groups_of(node).any(|(_, group)| !group.is_only_on(node))
 }

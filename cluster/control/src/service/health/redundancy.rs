@@ -2,7 +2,7 @@
 
 use super::{has_usable_replicas, listing};
 use crate::service::Live;
-use ashlar_state::{Group, NodeId, State, Store, StoreRole, store_mask};
+use ashlar_state::{Group, NodeId, State, Store, StoreKind, StoreRole, store_mask};
 
 /// Why a group cannot serve all reads and writes, as far as its nodes and devices tell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,7 +110,7 @@ impl<'a> Redundancy<'a> {
 
     /// Returns the nodes that have the data of `store`: its own, and those from which data moves to it.
     pub fn data_nodes(&self, store: &Store) -> impl Iterator<Item = NodeId> {
-        store.nodes().chain(self.group.layout.moves_to(store.number).flat_map(|(_, source)| source.nodes()))
+        self.group.layout.data_nodes(store)
     }
 
     fn is_readable(&self, store: &Store) -> bool {
@@ -134,18 +134,23 @@ impl<'a> Redundancy<'a> {
         })
     }
 
-    /// Returns the shards that have all data and can be read.
-    pub fn current_shards(&self) -> impl Iterator<Item = usize> {
-        (0..self.group.shard_nodes.len()).filter(|index| {
-            self.group.usage.incomplete_shards >> index & 1 == 0
-                && self.shard_nodes(*index).all(|node| self.can_use(node))
-        })
+    /// Returns the stores of a `copyset` of shards that have all data and can be read.
+    pub fn current_shards(&self, copyset: u64) -> impl Iterator<Item = &'a Store> {
+        let complete = self.group.shard_layout.stores_in(copyset & !self.group.usage.incomplete_shards);
+        complete.filter(|store| self.group.shard_layout.data_nodes(store).all(|node| self.can_use(node)))
     }
 
-    /// Returns the nodes that store the shards with `index`.
-    pub fn shard_nodes(&self, index: usize) -> impl Iterator<Item = NodeId> {
-        let draining = self.group.draining_shards.iter().filter(move |it| usize::from(it.index) == index);
-        draining.map(|it| it.node).chain([self.group.shard_nodes[index]])
+    /// Returns the lowest number of [current shards](Self::current_shards) in any copyset.
+    pub fn current_shard_count(&self) -> usize {
+        self.group.shard_layout.copyset_masks().map(|it| self.current_shards(it).count()).min().unwrap_or(0)
+    }
+
+    /// Returns the copysets of shards of which too few stores have a node that can be read.
+    fn undecodable_copysets(&self) -> impl Iterator<Item = u64> {
+        let layout = &self.group.shard_layout;
+        let readable = layout.mask_of(|store| layout.data_nodes(store).any(|node| self.can_use(node)));
+        let needed = self.needed_shards().unwrap_or(0);
+        layout.copyset_masks().filter(move |copyset| ((copyset & readable).count_ones() as usize) < needed)
     }
 
     /// Returns the number of shards that a read needs, if the group has stripes.
@@ -157,16 +162,14 @@ impl<'a> Redundancy<'a> {
     /// Returns true if every replica and shard can be written.
     pub fn is_full(&self) -> bool {
         self.usable_count() >= self.group.policy.replicas.into()
-            && self.group.shard_nodes.iter().all(|node| self.can_use(*node))
+            && self.group.shard_layout.regular().all(|store| self.can_use(store.node))
     }
 
     pub fn outage(&self) -> Option<Outage> {
         let is_below_minimum = self.writable_count() < self.group.policy.min_replicas.into();
-        let has_node = |index: &usize| self.shard_nodes(*index).any(|node| self.can_use(node));
-        let shards = (0..self.group.shard_nodes.len()).filter(has_node).count();
         if self.unreadable_copysets().next().is_some() {
             Some(Outage::NoCurrentReplica)
-        } else if self.needed_shards().is_some_and(|needed| shards < needed) {
+        } else if self.undecodable_copysets().next().is_some() {
             Some(Outage::TooFewShards)
         } else if is_below_minimum {
             Some(Outage::BelowMinimum)
@@ -199,7 +202,8 @@ impl<'a> Redundancy<'a> {
                 format!("No reachable replica has all its data. {missing}")
             }
             Outage::TooFewShards => {
-                let nodes = (0..group.shard_nodes.len()).flat_map(|index| self.shard_nodes(index));
+                let stores = self.undecodable_copysets().flat_map(|it| group.shard_layout.stores_in(it));
+                let nodes = stores.flat_map(|store| group.shard_layout.data_nodes(store));
                 format!("Too few of its shards are reachable. {}", missing(nodes.collect()))
             }
             Outage::BelowMinimum if group.is_unconfirmed => {
@@ -209,15 +213,7 @@ impl<'a> Redundancy<'a> {
                 "Writes need {} replicas, and can reach {}. {}",
                 group.policy.min_replicas,
                 self.writable_count(),
-                missing(
-                    group
-                        .layout
-                        .stores
-                        .iter()
-                        .filter(|it| it.role == StoreRole::Regular)
-                        .map(|it| it.node)
-                        .collect()
-                )
+                missing(group.layout.regular().map(|it| it.node).collect())
             ),
             Outage::NoOwner => "No node with a lease has taken it over.".to_owned(),
         }
@@ -226,7 +222,10 @@ impl<'a> Redundancy<'a> {
 
 /// Returns the number of replicas that new data of `group` can have on the stores in the bit mask `stores`.
 pub(in crate::service) fn replica_count(state: &State, group: &Group, stores: u64) -> usize {
-    let domains = group.layout.stores_in(stores).map(|store| state.placer().domain_number(group, store));
+    let domains = group
+        .layout
+        .stores_in(stores)
+        .map(|store| state.placer().domain_number(group, StoreKind::Replicas, store));
     let in_copysets = group.layout.copyset_masks().map(|copyset| copyset & stores);
     in_copysets.chain([store_mask(domains)]).map(|mask| mask.count_ones() as usize).max().unwrap_or(0)
 }

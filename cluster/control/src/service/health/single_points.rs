@@ -58,7 +58,7 @@ impl Exposure {
 type Exposures = BTreeMap<NodeId, Exposure>;
 
 fn own_exposures(state: &State, live: &Live, name: &Name, group: &Group) -> Exposures {
-    if !group.spans_nodes() {
+    if group.is_only_on(group.owner) {
         let exposure = match group.policy.replicas {
             _ if !state.catalog().has_log_volume(name) => Exposure::NotLogStructured,
             1 => Exposure::OneReplica,
@@ -77,9 +77,23 @@ fn own_exposures(state: &State, live: &Live, name: &Name, group: &Group) -> Expo
             |node: &NodeId| current.iter().all(|it| redundancy.data_nodes(it).any(|it| it == *node));
         found.extend(redundancy.data_nodes(first).filter(has_all).map(|node| (node, exposure)));
     }
-    if redundancy.needed_shards() == Some(redundancy.current_shards().count()) {
-        let nodes = redundancy.current_shards().flat_map(|index| redundancy.shard_nodes(index));
-        found.extend(nodes.map(|node| (node, Exposure::LastShards)));
+    for copyset in group.shard_layout.copyset_masks() {
+        let current: Vec<_> = redundancy.current_shards(copyset).collect();
+        let Some(spare) = redundancy.needed_shards().and_then(|needed| current.len().checked_sub(needed))
+        else {
+            continue;
+        };
+        // After a change of the failure domain, one node may still have a part of several shards.
+        let nodes_of = |store| group.shard_layout.data_nodes(store);
+        let has_too_many =
+            |node: &NodeId| current.iter().filter(|it| nodes_of(it).any(|it| it == *node)).count() > spare;
+        found.extend(
+            current
+                .iter()
+                .flat_map(|it| nodes_of(it))
+                .filter(has_too_many)
+                .map(|node| (node, Exposure::LastShards)),
+        );
     }
     let first_copyset = group.layout.copyset_masks().next().unwrap_or(0);
     let owners = redundancy.usable_stores(first_copyset).map(|store| store.node);
@@ -193,13 +207,7 @@ pub(in crate::service) fn consequences_of_loss(
 ) -> (Vec<RiskView>, Vec<String>) {
     let risk = |(name, exposures): (&Name, Exposures)| {
         let (group, reason) = (&state.catalog().groups()[name], exposures.get(&node)?.risk().to_owned());
-        let redundancy = Redundancy::of(state, live, group);
-
-        let replicas_left = match group.spans_nodes() {
-            true => redundancy.current_count(Some(node)) as u8,
-            false if group.owner == node => 0,
-            false => group.policy.replicas,
-        };
+        let replicas_left = Redundancy::of(state, live, group).current_count(Some(node)) as u8;
         Some(RiskView { group: name.to_string(), replicas_left, reason })
     };
     let roles = critical_roles(state, live, cluster).into_iter().filter(|(_, nodes)| nodes.contains(&node));

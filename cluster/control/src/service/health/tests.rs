@@ -348,10 +348,10 @@ fn stripes_with_too_few_shards_are_unavailable() {
         group.owner,
         Action::Report(NodeReport::ReportUsage { capacity_bytes: None, groups: reports }),
     );
-    let mut others = group.shard_nodes.iter().filter(|node| !group.is_replica_node(**node));
-    state.end_incarnation(*others.next().unwrap());
+    let mut others = group.shard_layout.nodes().filter(|node| !group.is_replica_node(*node));
+    state.end_incarnation(others.next().unwrap());
     assert_eq!(health(&state, &live, "db"), [Health::Degraded; 2]);
-    let last = *others.next().unwrap();
+    let last = others.next().unwrap();
     assert!(risks_of_loss(&state, last).concat().ends_with("too few complete shards are left"));
     state.end_incarnation(last);
     assert_eq!(health(&state, &live, "db"), [Health::Unavailable; 2]);

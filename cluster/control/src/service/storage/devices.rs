@@ -144,10 +144,10 @@ pub struct LiveRedundancy {
     /// The lowest number of healthy replicas of any segment. A degraded stripe counts as 1 more than its spare shards.
     /// Always 1 for a group with 1 replica.
     pub replicas_min: usize,
-    /// Bit mask of the numbers of the regular stores that lack data.
+    /// Bit mask of the numbers of the regular stores of replicas that lack data.
     pub incomplete: u64,
-    /// Bit mask of the shard indexes that lack data.
-    pub incomplete_shards: u32,
+    /// Like `incomplete`, for the stores of shards.
+    pub incomplete_shards: u64,
     /// Whether any data is erasure-coded.
     pub has_stripes: bool,
 }

@@ -36,8 +36,10 @@ impl Objects {
     pub fn of(state: &State) -> Self {
         let volumes =
             state.log_volumes().map(|volume| (&state.catalog().groups()[&volume.group()], volume.id));
-        let volumes = volumes.filter(|(group, _)| !group.spans_nodes()).map(|(group, id)| (group.id, id));
-        let groups = state.local_groups().map(|(_, group)| group).filter(|group| !group.spans_nodes());
+        let volumes =
+            volumes.filter(|(group, _)| group.failure_domain.is_device()).map(|(group, id)| (group.id, id));
+        let groups =
+            state.local_groups().map(|(_, group)| group).filter(|group| group.failure_domain.is_device());
         let snapshots = groups.flat_map(|group| group.snapshots.keys().map(|id| (group.id, *id)));
         Self { volumes: volumes.collect(), snapshots: snapshots.collect() }
     }
@@ -52,7 +54,7 @@ pub struct Model {
     snapshot_attempts: Cell<u64>,
     objects: Rc<RefCell<Objects>>,
     /// Whether the group of the intent that is being performed spans nodes.
-    spans_nodes: Cell<bool>,
+    is_replicated: Cell<bool>,
     pub open: RefCell<BTreeSet<VolumeId>>,
     pub hosts: RefCell<BTreeSet<Name>>,
     /// While true, the engine's operations do not return after they have taken effect.
@@ -146,7 +148,7 @@ impl DataPlane for Model {
         state: &'a Arc<State>,
         action: &'a mut Action,
     ) -> LocalBoxFuture<'a, Result<(), ApiError>> {
-        self.spans_nodes.set(state.group_of(action).is_some_and(ashlar_state::Group::spans_nodes));
+        self.is_replicated.set(state.group_of(action).is_some_and(|it| !it.failure_domain.is_device()));
         Box::pin(async {
             self.record("prepare").await;
             Ok(())
@@ -221,7 +223,7 @@ impl Storage for Model {
     fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.try_io("create_volume", move |objects| {
             assert!(
-                self.spans_nodes.get() || objects.volumes.insert((new.group, new.volume)),
+                self.is_replicated.get() || objects.volumes.insert((new.group, new.volume)),
                 "an intent is performed at most once"
             );
         })

@@ -1,4 +1,4 @@
-//! Planned changes of a group's owner or replicas, and the evacuation of a node that shuts down.
+//! Planned changes of a group's owner, and the evacuation of a node that shuts down.
 //!
 //! A lease does not end when a group leaves a live node. The old owner therefore closes the group *before* it
 //! commits the change, and reopens it only once the change can no longer be committed.
@@ -47,15 +47,13 @@ impl<P: Platform> Groups<P> {
         let preview =
             state.intents().next_of(state.local_node()).and_then(|intent| state.preview(intent).ok());
         let after = preview.as_ref().and_then(|preview| preview.after.catalog().groups().get(name));
-        let Some(after) = after.filter(|after| after.epoch != group.epoch) else {
-            return Ok(());
-        };
-        if after.policy.replicas == 1 && group.policy.replicas > 1 {
+        if after.is_some_and(|after| after.policy.replicas == 1) && group.policy.replicas > 1 {
             self.host.storage.lanes().check_single_replica()?;
         }
+        if after.is_none_or(|after| after.epoch == group.epoch) {
+            return Ok(());
+        }
         let released = match action {
-            Action::ReleaseShards { indexes, .. } => self.release_shards(group, *indexes).await,
-
             Action::ReplaceStore { cause: MoveCause::Heal | MoveCause::Full, .. } => {
                 self.release_impaired(group).await
             }
@@ -92,20 +90,6 @@ impl<P: Platform> Groups<P> {
             within(&self.host.env, IMPAIRED_CHECKPOINT_TIMEOUT, prepared).await;
         }
         self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await
-    }
-
-    /// Closes a group, once its lanes have shown that they no longer need the draining nodes of the shards `indexes`.
-    async fn release_shards(&self, group: &Group, indexes: u32) -> Result<(), Reason> {
-        let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
-        let opening = task.opening(group.epoch).ok_or_else(|| unavailable(NOT_OPEN))?;
-        let verified = self.host.storage.lanes().verify_shard_release(group.id, indexes);
-        let verified = within(&self.host.env, RELEASE_TIMEOUT, verified).await;
-        verified.ok_or_else(|| unavailable("the group was not verified in time"))??;
-        // A recovery may write to the draining nodes again. The hold prevents any later one in this epoch.
-        if task.opening(group.epoch) != Some(opening) {
-            return Err(unavailable("the group was reopened while it was being verified"));
-        }
-        self.close_and_hold(&task, group.epoch, CloseMode::Checkpoint).await
     }
 
     /// Closes a group, and leaves it closed under `epoch`.

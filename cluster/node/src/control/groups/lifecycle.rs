@@ -80,8 +80,6 @@ pub(super) enum Event {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lifecycle {
     phase: Phase,
-    /// The number of recoveries that have begun. It distinguishes two openings under the same epoch.
-    recoveries: u64,
     hold: Option<Hold>,
     /// The epoch under which the group is closed for a move that awaits its turn. It is separate from `hold`, so that
     /// its end cannot reopen a group whose move is being committed.
@@ -101,7 +99,6 @@ impl Lifecycle {
                 let earlier = self.attempts().filter(|(of, _)| *of == ownership);
                 let attempts = earlier.map_or_else(|| Attempts::new(now), |(_, attempts)| attempts);
                 next.phase = Phase::Recovering { ownership, attempts, attempts_at_start: attempts };
-                next.recoveries += 1;
             }
             (Phase::Recovering { ownership, attempts_at_start, .. }, &Event::ProgressObserved(attempts)) => {
                 next.phase = Phase::Recovering { ownership, attempts, attempts_at_start };
@@ -136,11 +133,6 @@ impl Lifecycle {
             Phase::Open { epoch } | Phase::Closing { epoch } => Some(epoch),
             Phase::Closed | Phase::Recovering { .. } | Phase::Retrying { .. } => None,
         }
-    }
-
-    /// Returns a number that identifies the current opening of the group, if the group is open under `epoch`.
-    pub fn opening(&self, epoch: u64) -> Option<u64> {
-        (self.open_epoch() == Some(epoch)).then_some(self.recoveries)
     }
 
     /// Returns the unsuccessful attempts to open the group, and the ownership under which they were made.
@@ -203,7 +195,7 @@ mod tests {
         for phase in phases {
             for hold in holds().map(Some).chain([None]) {
                 for early_hold in [None, Some(1), Some(2)] {
-                    let state = Lifecycle { phase, hold, early_hold, ..Default::default() };
+                    let state = Lifecycle { phase, hold, early_hold, is_stalled: false };
                     states.extend([Lifecycle { is_stalled: true, ..state.clone() }, state]);
                 }
             }
@@ -279,10 +271,7 @@ mod tests {
                 old.open_epoch().is_none() && new.open_epoch() == old.attempts().map(|(of, _)| of.epoch)
             }
             Event::CloseEnded => old.open_epoch().is_some() && new.open_epoch().is_none(),
-            _ => EPOCHS.iter().all(|epoch| new.opening(*epoch) == old.opening(*epoch)),
-        });
-        check(|old, event, new| {
-            new.recoveries == old.recoveries + u64::from(matches!(event, Event::RecoveryStarted { .. }))
+            _ => new.open_epoch() == old.open_epoch(),
         });
     }
 

@@ -198,7 +198,7 @@ impl<P: Platform> Groups<P> {
             let state = control.state();
             let mut traffic = self.take_traffic(&state).await;
             let mut former = std::mem::take(&mut trackers);
-            for (name, group) in state.log_groups().filter(|(_, group)| group.spans_nodes()) {
+            for (name, group) in state.log_groups() {
                 let tracker = trackers.entry(group.id).or_insert_with(|| {
                     former.remove(&group.id).unwrap_or_else(|| Tracker::on_arrival(&previous, &state, group))
                 });

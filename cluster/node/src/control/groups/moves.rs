@@ -145,9 +145,7 @@ impl<P: Platform> Moves<P> {
 fn moved_group<'a>(state: &'a State, intent: &Intent) -> Option<&'a Group> {
     let name = match &intent.action {
         Action::ReplaceStore { cause: MoveCause::Heal | MoveCause::Full, .. } => return None,
-        Action::MoveGroup { group, .. }
-        | Action::ReplaceStore { group, .. }
-        | Action::ReplaceShard { group, .. } => group,
+        Action::MoveGroup { group, .. } | Action::ReplaceStore { group, .. } => group,
         _ => return None,
     };
     let epoch_after = state.preview(intent).ok()?.after.catalog().groups().get(name)?.epoch;

@@ -262,11 +262,6 @@ impl Task {
         self.lifecycle.borrow().open_epoch().is_some()
     }
 
-    /// Returns a number that identifies the current opening of the group, if it is open under `epoch`.
-    pub fn opening(&self, epoch: u64) -> Option<u64> {
-        self.lifecycle.borrow().opening(epoch)
-    }
-
     /// Returns the unsuccessful attempts to open the group, if it should be open and enough of its nodes are up.
     pub fn attempts<P: Platform>(&self, host: &Host<P>) -> Option<Attempts> {
         let (ownership, attempts) = self.lifecycle.borrow().attempts()?;

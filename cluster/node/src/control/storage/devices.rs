@@ -303,8 +303,11 @@ impl<P: Platform> Devices<P> {
     /// Lets failed devices take writes if there are otherwise fewer devices than replicas. The cause, such as
     /// a full file system, may be gone; if not, the next write fails the device again.
     pub async fn enable_failed_if_needed(&self, state: &State) {
-        let replicas =
-            state.stored_groups().map(|(_, it)| it.replicas_on(state.local_node()).max(1)).max().unwrap_or(0);
+        let replicas = state
+            .stored_groups()
+            .map(|(_, it)| it.layout.regular_count(state.local_node()).max(1))
+            .max()
+            .unwrap_or(0);
         let failed = ownership::devices(state).filter(|device| device.state == DeviceState::Failed);
         let failed: Vec<_> = failed.map(|device| device.id).collect();
         let enabled = self.dispatcher.on_pool(async move |pool| pool.enable_failed(&failed, replicas));

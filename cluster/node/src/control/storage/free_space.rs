@@ -41,7 +41,9 @@ impl ReplicaCounts {
     /// Returns the numbers of replicas that the node's groups have on it, and 1.
     pub fn of(state: &State) -> Self {
         let mut counts = BTreeSet::from([1]);
-        counts.extend(state.log_groups().map(|(_, group)| group.replicas_on(state.local_node()) as u8));
+        counts.extend(
+            state.log_groups().map(|(_, group)| group.layout.regular_count(state.local_node()) as u8),
+        );
         Self(counts)
     }
 

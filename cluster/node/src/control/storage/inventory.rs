@@ -14,15 +14,13 @@ use super::placement::GroupLane;
 use crate::data::engine::SharedInventory;
 use crate::ownership;
 
-/// Returns a predicate for the chunks of a lane that belong to no store and no shard index of this node.
+/// Returns a predicate for the chunks of a lane that belong to no store of this node.
 pub(super) fn unassigned(state: &State, key: LaneKey) -> impl Fn(ChunkId) -> bool + use<> {
     let (group, node) = (state.catalog().group_of_lane(GroupId(key.0)), state.local_node());
-    let (stores, shards) =
-        group.map_or((0, 0), |(_, it)| (it.layout.stores_on(node), it.shard_indexes(node)));
+    let [stores, shards] = group.map_or([0, 0], |(_, it)| it.layouts().map(|layout| layout.stores_on(node)));
     move |id| {
         let lacks = |mask: u64| mask.checked_shr(id.ordinal.into()).is_none_or(|rest| rest & 1 == 0);
-        (id.lane == lane_of(key) && lacks(stores))
-            || (id.lane == lane_of(key).shards() && lacks(shards.into()))
+        (id.lane == lane_of(key) && lacks(stores)) || (id.lane == lane_of(key).shards() && lacks(shards))
     }
 }
 
@@ -76,7 +74,7 @@ impl PoolInventory {
     /// # Errors
     /// The cause, for the operator.
     pub async fn check_unwritten(&self, group: &Group) -> Result<(), String> {
-        if self.has_all_devices() || group.spans_nodes() || group.unwritten_lanes.is_empty() {
+        if self.has_all_devices() || !group.is_only_on(group.owner) || group.unwritten_lanes.is_empty() {
             return Ok(());
         }
         // A recovered state skips epochs. A backup that was taken during the first write knows its epoch too, and only

@@ -10,13 +10,13 @@ use std::time::Duration;
 use ashlar_control::service::{ControlHandle, DataFault, DataFaultKind, LocalBoxFuture};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::lane_set::{LanePlacement, ShardNode, ShardRole, UnwrittenLane};
+use ashlar_engine::lane_set::{LanePlacement, UnwrittenLane};
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::within;
 use ashlar_env::units;
 use ashlar_state::{Action, ApiErrorKind, Group, GroupId, Intent, Name, Reason, State, Volume, VolumeId};
 use ashlar_state::{Backing, Policy};
-use futures_lite::future::or;
 
 use super::audit::audit_group;
 use super::dispatch::Dispatcher;
@@ -107,15 +107,10 @@ impl<P: Platform> GroupLanes<P> {
         };
         self.dispatcher.set_lane_count(id, group.policy.lanes);
         let layout = engine_layout(&state, group);
-        let homes = (0..).zip(&group.shard_nodes).map(|(index, node)| (node, ShardRole::Home(index)));
-        let draining = group.draining_shards.iter().map(|it| (&it.node, ShardRole::Draining(it.index)));
-        let shards: Vec<_> =
-            homes.chain(draining).map(|(node, role)| ShardNode { node: node.0, role }).collect();
-        let min_replicas = group.policy.usual_min_replicas().into();
         let control = self.control.clone();
         let declared = self.dispatcher.on_group(id, async move |engine, lane| {
             let coordinator = engine.new_coordinator(control, epoch);
-            engine.lanes().declare(lane.key, LanePlacement { layout, shards, min_replicas, coordinator });
+            engine.lanes().declare(lane.key, LanePlacement { layout, coordinator });
         });
         declared.await?;
         Ok(group.clone())
@@ -317,12 +312,6 @@ impl<P: Platform> GroupLanes<P> {
             .hint("first reconnect the device, or give it up with `ashlar device remove --force`"))
     }
 
-    /// Verifies that no lane of an open group needs the draining nodes of the shards in the bit mask `indexes`. That holds
-    /// until the group is opened again.
-    pub async fn verify_shard_release(&self, id: GroupId, indexes: u32) -> Result<(), Reason> {
-        all_verified(self.on_lanes(id, async move |lane| lane.verify_shard_release(indexes).await).await?)
-    }
-
     /// Closes the lanes of a group.
     pub async fn close(&self, id: GroupId, mode: CloseMode) {
         let closed = self.dispatcher.on_group(id, async move |engine, lane| {
@@ -398,19 +387,24 @@ impl<P: Platform> GroupLanes<P> {
             .collect()
     }
 
-    /// Waits up to 5 s until a group is served under `epoch` or a later one.
+    /// Waits up to 5 s until a group is served under `epoch` or a later one, and its lanes have its present layout.
     pub(super) async fn wait_until_served(
         &self,
         clock: &impl Clock,
         id: GroupId,
         epoch: u64,
     ) -> Result<(), Reason> {
-        let served = self.changed.wait_until(|| self.outage(id, epoch).is_none());
-        or(served, clock.sleep_until(clock.now().plus(OPEN_TIMEOUT))).await;
-        self.outage(id, epoch).map_or(Ok(()), |cause| {
-            Err(Reason::new(ApiErrorKind::Unavailable, format!("the group is not open: {cause}"))
-                .hint("see `ashlar status`, then retry"))
-        })
+        let served = async {
+            self.changed.wait_until(|| self.outage(id, epoch).is_none()).await;
+            self.on_lanes(id, async |lane| lane.await_layout().await).await
+        };
+        let has_layout = within(clock, OPEN_TIMEOUT, served).await.is_some();
+        let cause = match self.outage(id, epoch) {
+            Some(cause) => format!("the group is not open: {cause}"),
+            None if has_layout => return Ok(()),
+            None => "the group still uses its former nodes and replica counts".to_owned(),
+        };
+        Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("see `ashlar status`, then retry"))
     }
 
     /// Runs `task` on the lanes of a group. The result is `None` for a lane that is closed. There is none for a lane
@@ -468,12 +462,6 @@ fn unwritten_lane(state: &State, lane: &GroupLane) -> Option<UnwrittenLane> {
         compression: compression_of(group.policy.compression),
         volumes: volumes.map(|(id, bytes)| (units::VolumeId(id.0), lane.part_bytes(bytes))).collect(),
     })
-}
-
-/// Returns the first error among the lanes' `results`. A closed lane is an error too.
-fn all_verified(results: Vec<Option<Result<(), LaneError>>>) -> Result<(), Reason> {
-    let verified = results.into_iter().try_for_each(|it| it.unwrap_or(Err(LaneError::Closed)));
-    verified.map_err(|error| Reason::new(ApiErrorKind::Unavailable, error.to_string()))
 }
 
 /// Deletes the volumes and snapshots of `lane` that the control state does not list. Returns false if it has left

@@ -515,9 +515,7 @@ impl<P: Platform> Storage for NodeStorage<P> {
         Box::pin(async move {
             let groups = self.devices.groups_on(state, device).await?;
             let node = state.local_node();
-            let width = |it: &Group| {
-                it.replicas_on(node).max(it.shard_nodes.iter().filter(|it| **it == node).count())
-            };
+            let width = |it: &Group| it.layout.regular_count(node).max(it.shard_layout.regular_count(node));
             let any = state.stored_groups().next().map(|_| 1);
             self.drainer.admit(device, groups.into_iter().map(width).chain(any).max().unwrap_or(0)).await
         })

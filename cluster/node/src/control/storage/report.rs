@@ -163,7 +163,7 @@ impl LaneStatus {
                 lanes: 1,
                 replicas_min: it.replicas_min,
                 incomplete: it.incomplete.0,
-                incomplete_shards: it.shards.incomplete,
+                incomplete_shards: it.shards.incomplete.0,
                 has_stripes: it.shards.stripes > 0,
             }),
             outdated_stripes: replication.map_or(0, |it| it.shards.outdated_stripes),

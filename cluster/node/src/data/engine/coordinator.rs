@@ -232,10 +232,6 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
         Box::pin(self.clone().commit_spare(lane, request))
     }
 
-    fn permits_one_replica(&self, lane: LaneId) -> bool {
-        self.current_group(&self.control.state(), lane).is_some_and(|(_, it)| it.policy.min_replicas == 1)
-    }
-
     fn data_key(&self, lane: LaneId) -> Result<Option<XtsKey>, String> {
         data_key(&self.control, lane)
     }

@@ -8,7 +8,7 @@ use ashlar_engine::ids::{LaneId, STORES_MAX, StoreSet};
 use ashlar_engine::layout::{Layout, StoreRecord};
 use ashlar_engine::log::{CommitError, SpareAnswer, SpareRequest};
 use ashlar_env::Env;
-use ashlar_state::{Group, LaneUpdate, State, Store};
+use ashlar_state::{Group, LaneUpdate, State, Store, StoreKind};
 
 use super::coordinator::ControlCoordinator;
 use crate::recorded::{await_recorded, recording_nodes};
@@ -24,17 +24,24 @@ const DELETION_TIME: Duration = Duration::from_secs(8);
 /// Returns the engine's form of the layout of `group`.
 pub(crate) fn engine_layout(state: &State, group: &Group) -> Layout {
     let placer = state.placer();
-    let record = |store: &Store| StoreRecord {
-        number: store.number,
-        joined: store.joined,
-        nodes: store.nodes().map(|node| node.0).collect(),
-        domain: placer.domain_number(group, store),
-        is_leaving: store.is_leaving(),
+    let records = |kind| {
+        let record = |store: &Store| StoreRecord {
+            number: store.number,
+            joined: store.joined,
+            nodes: store.nodes().map(|node| node.0).collect(),
+            domain: placer.domain_number(group, kind, store),
+            is_leaving: store.is_leaving(),
+        };
+        group.layout_of(kind).stores.iter().map(record).collect()
     };
     Layout {
         version: group.layout.version,
-        stores: group.layout.stores.iter().map(record).collect(),
+        stores: records(StoreKind::Replicas),
         copysets: group.layout.copyset_masks().map(StoreSet).collect(),
+        min_replicas: group.policy.usual_min_replicas().into(),
+        permits_one_replica: group.policy.min_replicas == 1,
+        shard_stores: records(StoreKind::Shards),
+        shard_copysets: group.shard_layout.copyset_masks().map(StoreSet).collect(),
     }
 }
 
@@ -58,7 +65,7 @@ impl<E: Env> ControlCoordinator<E> {
         let Some((name, group)) = self.current_group(&state, lane) else { return SpareAnswer::Unavailable };
         let placer = state.placer();
         let staying = group.layout.mask_of(|store| !store.is_leaving());
-        let unresponsive = failed.and(StoreSet(placer.working_stores(group) & staying));
+        let unresponsive = failed.and(StoreSet(placer.working_stores(group, StoreKind::Replicas) & staying));
         if !unresponsive.is_empty() && waited < RECONNECT_TIME {
             return SpareAnswer::Later;
         }

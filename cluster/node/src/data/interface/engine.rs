@@ -177,8 +177,8 @@ interface! {
 
         async fn refresh_replicas(&self);
         fn notice_layout(&self);
-        fn copyset_segments(&self) -> Vec<u64>;
-        async fn verify_shard_release(&self, indexes: u32) -> LaneResult;
+        async fn await_layout(&self);
+        fn copyset_counts(&self, kind: ashlar_engine::layout::StoreKind) -> Vec<u64>;
         #[cfg(feature = "testing")]
         async fn scrub(&self, bytes_per_second: u64);
         #[cfg(feature = "testing")]

@@ -196,7 +196,7 @@ fn review(bed: &Testbed) -> Survey {
         tracing::info!(was_read, "damage: {chunk:?} is gone");
         if is_beyond_seal {
             marks.hit("damage: left beyond a seal");
-        } else if was_read && chunks.iter().any(|it| it.id.ordinal == chunk.id.ordinal && it.seal.is_some()) {
+        } else if was_read && chunks.iter().any(|it| it.position() == chunk.position() && it.seal.is_some()) {
             marks.hit("damage: read and repaired");
             marks.hit(&format!("damage: {fault:?} read and repaired"));
             marks.hit(&format!("damage: {:?} chunk rebuilt", chunk.id.kind));

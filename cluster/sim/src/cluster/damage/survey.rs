@@ -19,7 +19,7 @@ pub const SECTOR_BYTES: u64 = PAGE_BYTES as u64;
 /// Identifies a segment or a stripe.
 pub type Key = (LaneKey, SegmentId, SegmentKind);
 
-/// The replicas of each segment and the shards of each stripe, ordered by their ordinal.
+/// The replicas of each segment and the shards of each stripe, ordered by their store or their shard index.
 pub type Survey = BTreeMap<Key, Vec<Stored>>;
 
 /// A chunk on a disk.
@@ -37,6 +37,11 @@ pub struct Stored {
 }
 
 impl Stored {
+    /// Returns what tells the chunk from the others of its segment or stripe: the store of a replica, or the index of a shard.
+    pub fn position(&self) -> u8 {
+        if self.id.kind == SegmentKind::Shard { self.id.shard_index() } else { self.id.ordinal }
+    }
+
     pub fn key(&self) -> Key {
         (self.id.lane.key, self.id.segment, self.id.kind)
     }
@@ -76,7 +81,7 @@ pub fn survey(bed: &Testbed) -> Survey {
             survey.entry(chunk.key()).or_default().push(chunk);
         }
     }
-    survey.values_mut().for_each(|chunks| chunks.sort_by_key(|chunk| chunk.id.ordinal));
+    survey.values_mut().for_each(|chunks| chunks.sort_by_key(Stored::position));
     survey
 }
 
@@ -109,17 +114,16 @@ pub fn redundancy(state: &State, chunks: &[Stored]) -> Option<u8> {
     let first = &chunks[0];
     let (lane, is_stripe) = (GroupId(first.id.lane.key.0), first.id.kind == SegmentKind::Shard);
     let (_, group) = state.catalog().group_of_lane(lane)?;
-    let layout = &group.layout;
+    let layout = if is_stripe { &group.shard_layout } else { &group.layout };
     let sources = store_mask(layout.moves.iter().filter(|it| it.to.is_some()).map(|it| it.from));
-    let homes = sources | layout.mask_of(|store| store.role == StoreRole::Regular);
+    let stores = sources | layout.mask_of(|store| store.role == StoreRole::Regular);
     let is_in_place = |(index, chunk): (usize, &Stored)| {
         let Ok(node) = state.membership().find_node(&chunk.node).map(|it| it.node_id) else { return false };
         let ordinal = chunk.id.ordinal;
-        let is_home = match is_stripe {
-            true => group.shard_nodes.get(index) == Some(&node) && usize::from(ordinal) == index,
-            false => (homes & layout.stores_on(node)) >> ordinal & 1 == 1,
-        };
-        is_home && chunks[..index].iter().all(|it| it.id.ordinal != ordinal) && chunk.seal == first.seal
+        (stores & layout.stores_on(node)) >> ordinal & 1 == 1
+            && (!is_stripe || usize::from(chunk.position()) == index)
+            && chunks[..index].iter().all(|it| it.id.ordinal != ordinal)
+            && chunk.seal == first.seal
     };
     if first.length < SECTOR_BYTES || !chunks.iter().enumerate().all(is_in_place) {
         return None;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::Crash;
-use ashlar_state::{Action, ApiErrorKind, NodeId, NodeRole, State, store_mask};
+use ashlar_state::{Action, ApiErrorKind, Group, NodeId, NodeRole, State, store_mask};
 
 use super::checks::{redundancy_problem, replicas_per_domain};
 use super::plan::HealingPlan;
@@ -292,12 +292,9 @@ impl<'a> Admin<'a> {
             machine.crash(Crash::Power);
         }
         let is_leaving = |state: &State| {
-            let mut groups = state.catalog().groups().values();
-            groups.any(|group| {
-                let sources =
-                    store_mask(group.layout.moves.iter().filter(|it| it.to.is_some()).map(|it| it.from));
-                sources & group.layout.stores_on(node) != 0
-                    || group.draining_shards.iter().any(|it| it.node == node)
+            state.catalog().groups().values().flat_map(Group::layouts).any(|layout| {
+                let sources = store_mask(layout.moves.iter().filter(|it| it.to.is_some()).map(|it| it.from));
+                sources & layout.stores_on(node) != 0
             })
         };
         let replaced = self.await_state(|state| is_leaving(state).then_some(()));

@@ -12,7 +12,7 @@ use ashlar_engine::stripe::Code;
 use ashlar_engine::testing::is_valid_stripe;
 use ashlar_env::Env;
 use ashlar_sim::{DiskId, Profile};
-use ashlar_state::{FailureDomain, Group, GroupId, Layout, NodeRole, State, StoreRole, store_mask};
+use ashlar_state::{FailureDomain, Group, GroupId, Layout, NodeRole, State, store_mask};
 
 use crate::cluster::testbed::Testbed;
 use crate::nodes::machine::Machine;
@@ -68,8 +68,8 @@ pub async fn await_quiet(bed: &Testbed) {
     .await;
 }
 
-/// Waits until the disks of all members hold the chunks of each segment on one copyset, one chunk for each shard
-/// of each stripe, and no other chunk. Recomputes the parity of all stripes.
+/// Waits until the disks of all members hold the chunks of each segment and of each stripe on one copyset, and no other
+/// chunk. Recomputes the parity of all stripes.
 pub async fn await_exact_chunks(bed: &Testbed) {
     await_solution(bed, "chunks", async || chunk_problem(bed).await).await;
 }
@@ -81,11 +81,8 @@ async fn repair_problem(bed: &Testbed) -> Option<String> {
     }
     for (name, group) in state.catalog().groups().iter() {
         if let Some(problem) = placement_problem(bed, &state, group) {
-            let Group { owner, layout, shard_nodes, draining_shards, usage, .. } = group;
-            return Some(format!(
-                "group {name} {problem}: {owner}, {layout:?}, {shard_nodes:?}, \
-                 {draining_shards:?}, {usage:?}"
-            ));
+            let Group { owner, layout, shard_layout, usage, .. } = group;
+            return Some(format!("group {name} {problem}: {owner}, {layout:?}, {shard_layout:?}, {usage:?}"));
         }
     }
     let Some(voters) = bed.voters().await else { return Some("the voters are unknown".into()) };
@@ -110,23 +107,20 @@ fn placement_problem(bed: &Testbed, state: &State, group: &Group) -> Option<&'st
         return Some("lists a node twice");
     }
 
-    let Some(homes) = group.shard_nodes.iter().map(|node| usable(*node)).collect::<Option<Vec<_>>>() else {
-        return Some("has shards on a node that is lost or draining");
-    };
-    let labels: BTreeSet<_> = homes.iter().map(|machine| machine.plan.label).collect();
-    if matches!(group.failure_domain, FailureDomain::Label(_)) && labels.len() < homes.len() {
-        return Some("has two shards in one failure domain");
-    }
-    for position in 0..group.layout.copysets.len() {
-        let mut domains = BTreeMap::<_, usize>::new();
-        for node in group.layout.copyset_nodes(position) {
-            let Some(machine) = usable(node) else { return Some("uses a node that is lost or draining") };
-            *domains.entry(machine.plan.label).or_default() += 1;
-        }
-        if matches!(group.failure_domain, FailureDomain::Label(_))
-            && domains.values().any(|count| *count > replicas_per_domain(group.policy.replicas))
-        {
-            return Some("has too many replicas in one failure domain");
+    for (layout, per_domain) in
+        group.layouts().into_iter().zip([replicas_per_domain(group.policy.replicas), 1])
+    {
+        for position in 0..layout.copysets.len() {
+            let mut domains = BTreeMap::<_, usize>::new();
+            for node in layout.copyset_nodes(position) {
+                let Some(machine) = usable(node) else { return Some("uses a node that is lost or draining") };
+                *domains.entry(machine.plan.label).or_default() += 1;
+            }
+            if matches!(group.failure_domain, FailureDomain::Label(_))
+                && domains.values().any(|count| *count > per_domain)
+            {
+                return Some("has too many replicas or shards in one failure domain");
+            }
         }
     }
     let pin = group.pinned.filter(|node| usable(*node).is_some());
@@ -187,24 +181,20 @@ async fn chunk_problem(bed: &Testbed) -> Option<String> {
         let node = state.membership().find_node(&machine.name).expect("a member has a record").node_id;
         for (chunk, data) in chunks_on(bed, &machine, &machine.bays.disks()).await {
             let group = state.catalog().group_of_lane(GroupId(chunk.lane.key.0)).map(|(_, group)| group);
-            let home = group.filter(|it| it.shard_nodes.get(usize::from(chunk.ordinal)) == Some(&node));
-            if let Some(code) = home.and_then(|it| it.policy.erasure_code).filter(|_| !data.is_empty()) {
-                let code = Code::new(code.data(), code.parity()).expect("a valid code");
-                let entry = stripes.entry((chunk.lane.key, chunk.segment));
-                entry.or_insert((code, Vec::new())).1.push((chunk.ordinal, data));
-                continue;
-            }
-            let is_home = |it: &&Group| {
-                it.layout
-                    .store(chunk.ordinal)
-                    .is_some_and(|it| it.node == node && it.role == StoreRole::Regular)
-            };
-            let group = group.filter(|_| chunk.kind != SegmentKind::Shard);
-            let Some(group) = group.filter(is_home) else {
+            let is_shard = chunk.kind == SegmentKind::Shard;
+            let layout = group.map(|group| if is_shard { &group.shard_layout } else { &group.layout });
+            let has_store =
+                |it: &&Layout| it.regular().any(|store| (store.number, store.node) == (chunk.ordinal, node));
+            let Some(layout) = layout.filter(has_store).filter(|_| !is_shard || !data.is_empty()) else {
                 return Some(format!("{} has the orphan {chunk:?}", machine.name));
             };
             let entry = segments.entry((chunk.lane.key, chunk.segment, chunk.kind));
-            entry.or_insert((&group.layout, Vec::new())).1.push(chunk.ordinal);
+            entry.or_insert((layout, Vec::new())).1.push(chunk.ordinal);
+            if let Some(code) = group.and_then(|it| it.policy.erasure_code).filter(|_| is_shard) {
+                let code = Code::new(code.data(), code.parity()).expect("a valid code");
+                let entry = stripes.entry((chunk.lane.key, chunk.segment));
+                entry.or_insert((code, Vec::new())).1.push((chunk.shard_index(), data));
+            }
         }
     }
     for (stripe, (code, mut shards)) in stripes {

@@ -98,7 +98,7 @@ pub fn power_failure(test: &str, seed: u64, planted: Planted) -> Result<Report, 
         let (bed, group) = (&script.bed, script.tenant.name());
         let filler = script.filler(3 << 20).await;
         bed.in_time("encoding", bed.wait_until(|| script.group().usage.shard_bytes > 0)).await;
-        let lost = bed.machine_of(script.group().shard_nodes[0]).expect("the node exists");
+        let lost = bed.machine_of(script.group().shard_layout.stores[0].node).expect("the node exists");
         bed.machines.iter().for_each(|machine| machine.crash(Crash::Power));
         script.all_but(std::slice::from_ref(&lost)).iter().for_each(|machine| machine.start());
         filler.verify().await;
@@ -118,7 +118,7 @@ pub fn power_failure(test: &str, seed: u64, planted: Planted) -> Result<Report, 
     measured.map(|(report, _)| report)
 }
 
-/// Converts a 2+2 group on 4 nodes to 2+1, and loses the home of its first shard at once. The only possible successor
+/// Converts a 2+2 group on 4 nodes to 2+1, and loses its first node with shards at once. The only possible successor
 /// is the node that the conversion drains.
 ///
 /// # Errors
@@ -135,7 +135,7 @@ pub fn loss_while_narrowing(test: &str, seed: u64) -> Result<Report, Failure> {
         let (bed, filler) = (&script.bed, script.filler(3 << 20).await);
         bed.in_time("encoding", bed.wait_until(|| script.group().usage.shard_bytes > 0)).await;
         script.submit(set_code(script.tenant.name(), code("2+1"))).await;
-        destroy(&bed.machine_of(script.group().shard_nodes[0]).expect("the node exists"));
+        destroy(&bed.machine_of(script.group().shard_layout.stores[0].node).expect("the node exists"));
         await_repair(bed).await;
         filler.verify().await;
         Duration::ZERO

@@ -147,13 +147,12 @@ async fn mark_moves(bed: &Testbed) {
         let Some(state) = bed.state() else { continue };
         let groups = state.catalog().groups().values();
         let moves = groups.flat_map(|group| {
-            let shards = group.draining_shards.iter().map(|it| (it.node, "shard", it.cause));
-            let stores = group
-                .layout
-                .moves
-                .iter()
-                .filter_map(|it| Some((group.layout.store(it.from)?.node, "move", it.cause)));
-            stores.chain(shards).map(|(node, kind, cause)| (group.id, node, kind, cause))
+            group.layouts().into_iter().zip(["move", "shard"]).flat_map(move |(layout, kind)| {
+                layout
+                    .moves
+                    .iter()
+                    .filter_map(move |it| Some((group.id, layout.store(it.from)?.node, kind, it.cause)))
+            })
         });
         let current: Vec<_> = moves.collect();
         for (.., kind, cause) in current.iter().filter(|it| !previous.contains(*it)) {

@@ -46,7 +46,7 @@ pub enum Case {
     /// A node misses a recovery from one replica, and returns without a disk. It must take writes and be rebuilt.
     ReturnWithoutDisk,
     /// A node with a replica and a shard returns like that. It must keep both, without an operator.
-    ShardHomeWithoutDisk,
+    ShardNodeWithoutDisk,
 }
 
 /// Runs `case` on nodes with 2 devices. The cluster must then heal, with all data and without a stray chunk.
@@ -56,7 +56,7 @@ pub enum Case {
 pub fn run(test: &str, seed: u64, case: Case) -> Result<Report, Failure> {
     let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
         group.is_thin = true;
-        if case == Case::ShardHomeWithoutDisk {
+        if case == Case::ShardNodeWithoutDisk {
             group.erasure_code = Some(ErasureCode::parse("2+2").expect("a valid code"));
         }
         for node in nodes {
@@ -64,7 +64,7 @@ pub fn run(test: &str, seed: u64, case: Case) -> Result<Report, Failure> {
             if case == Case::ReturnWithOtherStore {
                 node.placement.rebalance = false;
             }
-            if case == Case::ShardHomeWithoutDisk {
+            if case == Case::ShardNodeWithoutDisk {
                 (node.lanes.checkpoint_bytes, node.repair.grace) = (512 << 10, Duration::from_secs(15));
                 node.placement.rebalance = false;
             }
@@ -75,7 +75,7 @@ pub fn run(test: &str, seed: u64, case: Case) -> Result<Report, Failure> {
     };
     let nodes = match case {
         Case::DrainAfterDiskLoss | Case::InterruptedRebuild | Case::ReturnWithOtherStore => 4,
-        Case::ShardHomeWithoutDisk => 5,
+        Case::ShardNodeWithoutDisk => 5,
         _ => 3,
     };
     let measured = run_adjusted(test, seed, nodes, Planted::default(), adjust, async move |script| {
@@ -158,14 +158,14 @@ async fn play(script: &mut Script, case: Case) {
                 script.ensure("cut", has_cut, "the cut has ended although a disk is missing").await;
                 disks.replace_lost_devices().await;
             }
-            Case::ShardHomeWithoutDisk => {
+            Case::ShardNodeWithoutDisk => {
                 let filler = script.filler(3 << 20).await;
                 bed.wait_until(|| script.group().usage.shard_bytes > 0).await;
                 let node = script.id_of(&replica);
                 return_without_disk(script, &mut disks).await;
                 await_repair(bed).await;
-                let is_home = script.group().shard_nodes.contains(&node);
-                script.ensure("healing", is_home, "the node has lost its shard").await;
+                let has_shards = script.group().shard_layout.regular_store(node).is_some();
+                script.ensure("healing", has_shards, "the node has lost its shard").await;
                 filler.verify().await;
                 // The node retains the chunks at the cut until then.
                 disks.replace_lost_devices().await;
@@ -185,7 +185,15 @@ async fn return_with_other_store(script: &Script) {
     script.fill(&script.owner(), 10).await;
     bed.wait_until(|| machine.bays.stale_handles() == 0).await;
     await_repair(bed).await;
-    script.submit(Action::ReplaceStore { group: group.clone(), from, to, cause: MoveCause::Balance }).await;
+    script
+        .submit(Action::ReplaceStore {
+            kind: ashlar_state::StoreKind::Replicas,
+            group: group.clone(),
+            from,
+            to,
+            cause: MoveCause::Balance,
+        })
+        .await;
     let has_left = |state: &State| {
         state.catalog().stored_group_count(from) == 0 && state.tombstones().of(from).next().is_none()
     };

@@ -85,7 +85,7 @@ fn was_missing(state: &State, earlier: &Survey, chunk: &Stored) -> bool {
     chunk.length > 0
         && was_sealed
         && !had_all_replicas
-        && !chunks.iter().any(|it| it.id.ordinal == chunk.id.ordinal && is_whole(it))
+        && !chunks.iter().any(|it| it.position() == chunk.position() && is_whole(it))
 }
 
 /// Takes each replica node in turn through a maintenance during which it misses writes. When the last watch ends,

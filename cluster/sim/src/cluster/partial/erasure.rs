@@ -98,9 +98,10 @@ pub fn overwrites(test: &str, seed: u64, outage: Outage) -> Measured {
     run_adjusted(test, seed, width + 1, Planted::default(), adjust, async move |script| {
         let (bed, mut filler) = (&script.bed, script.filler(data_bytes).await);
         bed.sleep(Duration::from_secs(3)).await;
-        let homes: Vec<_> = script.group().shard_nodes.iter().filter_map(|it| bed.machine_of(*it)).collect();
-        let mut down = vec![Rc::clone(&homes[(seed % 3) as usize])];
-        down.extend(homes.get(3).cloned());
+        let shard_nodes: Vec<_> =
+            script.group().shard_layout.nodes().filter_map(|it| bed.machine_of(it)).collect();
+        let mut down = vec![Rc::clone(&shard_nodes[(seed % 3) as usize])];
+        down.extend(shard_nodes.get(3).cloned());
         if outage == Outage::TwoReturnWithCopyset {
             let (group, node) = (script.group(), script.id_of(&down[1]));
             // The planner may have chosen the same node for a full replica.

@@ -429,40 +429,38 @@ pub fn spare_after_a_further_copyset(test: &str, seed: u64) -> Measured {
     })
 }
 
-/// Starts two epochs of a group in quick succession, while the disks of its other replica node hang. The takeover under
-/// the first epoch needs a spare, which it can no longer get. Measures the time from the second epoch until a write has
-/// succeeded.
+/// Lowers the minimum of a group while its takeover waits for the hung disks of the other replica node, and no node can be a
+/// spare. That change starts no new epoch. Measures the time from the change until a write has succeeded.
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn superseded_takeover(test: &str, seed: u64) -> Measured {
-    run_adjusted(test, seed, 5, Planted::default(), two_replicas, async move |script| {
-        let (bed, [owner, replica, _]) = (&script.bed, script.roles());
-        script.fill(&owner, 5).await;
-        // A change of only the minimum starts an epoch without waiting for the owner.
-        let start_epoch = async |min_replicas: u8| {
-            let epoch = script.group().epoch;
-            script
-                .submit(Action::SetGroupPolicy {
-                    group: script.tenant.name().clone(),
-                    compression: None,
-                    replicas: None,
-                    erasure_code: None,
-                    min_replicas: Some(min_replicas),
-                    failure_domain: None,
-                })
-                .await;
-            script.ensure("script", script.group().epoch > epoch, "no epoch has begun").await;
+pub fn lower_minimum_during_takeover(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 3, Planted::default(), two_replicas_and_a_witness, async move |script| {
+        let (bed, former, next) = (&script.bed, script.owner(), script.replicas().remove(0));
+        script.fill(&former, 5).await;
+        let set_minimum = |min_replicas: u8| Action::SetGroupPolicy {
+            group: script.tenant.name().clone(),
+            compression: None,
+            replicas: None,
+            erasure_code: None,
+            min_replicas: Some(min_replicas),
+            failure_domain: None,
         };
+        script.submit(set_minimum(2)).await;
         script.tolerate_errors();
-        let _disruption = bed.disrupt();
-        replica.bays.disks().into_iter().for_each(|disk| bed.control.set_disk_hung(disk, true));
-        start_epoch(2).await;
-        bed.sleep(Duration::from_millis(200)).await;
-        start_epoch(1).await;
-        let began = bed.now();
-        bed.in_time("writing", script.write_eventually(&owner)).await;
-        bed.now().since(began)
+        let (_disruption, epoch, began) = (bed.disrupt(), script.group().epoch, Cell::new(bed.now()));
+        let moved =
+            bed.submit(Action::MoveGroup { group: script.tenant.name().clone(), to: script.id_of(&next) });
+        let lower = async {
+            bed.wait_until(|| script.group().epoch > epoch).await;
+            former.bays.disks().into_iter().for_each(|disk| bed.control.set_disk_hung(disk, true));
+            bed.sleep(Duration::from_millis(200)).await;
+            began.set(bed.now());
+            script.submit(set_minimum(1)).await;
+        };
+        zip(moved, lower).await;
+        bed.in_time("writing", script.write_eventually(&next)).await;
+        bed.now().since(began.get())
     })
 }
 

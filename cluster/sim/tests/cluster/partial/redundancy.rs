@@ -67,9 +67,9 @@ fn a_spare_follows_a_further_copyset() {
 }
 
 #[test]
-fn a_superseded_takeover_does_not_wait_for_a_spare() {
-    assert_pair_within(Duration::from_secs(2), |seed| {
-        scripts::superseded_takeover("superseded_takeover", seed)
+fn a_lower_minimum_reaches_a_takeover_that_waits() {
+    assert_within(Duration::from_secs(3), |seed| {
+        scripts::lower_minimum_during_takeover("a_lower_minimum", seed)
     });
 }
 

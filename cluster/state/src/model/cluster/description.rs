@@ -8,8 +8,7 @@ use uuid::Uuid;
 use crate::model::codec::{from_json, to_json};
 use crate::model::storage::group::FIRST_EPOCH;
 use crate::{
-    DrainingShard, Group, GroupId, GroupUsage, LANES_MAX, Labels, Layout, Map, Name, NodeId, REPLICAS_MAX,
-    SHARDS_MAX, VolumeId,
+    Group, GroupId, GroupUsage, LANES_MAX, Labels, Layout, Map, Name, NodeId, REPLICAS_MAX, VolumeId,
 };
 
 /// Maximum length of an encoded [`DescribedGroup`], in bytes. A slot header has no space for more.
@@ -90,9 +89,7 @@ impl DescribedGroup {
         (1..=u64::MAX - u64::from(LANES_MAX)).contains(&group.id.0)
             && (1..=LANES_MAX).contains(&group.policy.lanes)
             && (1..=REPLICAS_MAX).contains(&group.policy.replicas)
-            && group.layout.is_well_formed(group.policy.replicas)
-            && group.shard_nodes.len() <= usize::from(SHARDS_MAX)
-            && group.draining_shards.iter().all(|it| it.index < SHARDS_MAX)
+            && group.has_well_formed_layouts()
             // A key that no master key wraps must never reach a device, nor be believed from one.
             && group.is_encrypted() == group.master_key().is_some()
             && group.described_part(Some).as_ref() == Some(group)
@@ -105,18 +102,16 @@ impl Group {
     /// Returns the part of the record that says how and where the data is stored, with the nodes that `translate`
     /// returns. A failover or a report does not change that part.
     pub(crate) fn described_part(&self, translate: impl Fn(NodeId) -> Option<NodeId>) -> Option<Self> {
-        let nodes = |nodes: &[NodeId]| nodes.iter().map(|node| translate(*node)).collect::<Option<Vec<_>>>();
-        let draining =
-            |it: &DrainingShard| Some(DrainingShard { node: translate(it.node)?, bytes: 0, ..*it });
+        let described =
+            |layout: &Layout| Some(Layout { moves: Vec::new(), ..layout.with_nodes(&translate)? });
         Some(Self {
             id: self.id,
             ana_group_id: 1,
             owner: translate(self.replica_nodes().next()?)?,
             epoch: FIRST_EPOCH,
             failure_domain: self.failure_domain.clone(),
-            layout: Layout { moves: Vec::new(), ..self.layout.with_nodes(&translate)? },
-            shard_nodes: nodes(&self.shard_nodes)?,
-            draining_shards: self.draining_shards.iter().map(draining).collect::<Option<_>>()?,
+            layout: described(&self.layout)?,
+            shard_layout: described(&self.shard_layout)?,
             pinned: None,
             follows: None,
             usage: GroupUsage::default(),

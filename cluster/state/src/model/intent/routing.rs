@@ -47,11 +47,9 @@ impl Action {
                 | Self::Report(NodeReport::LoseDevice { .. })
                 | Self::Report(NodeReport::LoseVolume { .. })
                 | Self::MoveGroup { .. }
-                | Self::ReleaseShards { .. }
                 | Self::ReopenDevice { .. }
                 | Self::ReopenVolume { .. }
                 | Self::ReplaceStore { .. }
-                | Self::ReplaceShard { .. }
                 | Self::ResizeVolume { .. }
                 | Self::RestoreSnapshot { .. }
                 | Self::SetGroupPolicy { replicas: Some(_), .. }
@@ -65,9 +63,7 @@ impl Action {
     pub fn reassigned_group(&self) -> Option<&Name> {
         match self {
             Self::MoveGroup { group, .. }
-            | Self::ReleaseShards { group, .. }
             | Self::ReplaceStore { group, .. }
-            | Self::ReplaceShard { group, .. }
             | Self::SetGroupPolicy { group, .. } => Some(group),
             _ => None,
         }

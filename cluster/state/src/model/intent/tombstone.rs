@@ -45,7 +45,7 @@ pub enum Tombstone {
         /// Its lane count.
         lanes: u8,
     },
-    /// Delete the shards with the indexes that the node no longer has.
+    /// Delete the shards of the stores that the node no longer has.
     Shards {
         /// The group, which may have been deleted.
         group: GroupId,
@@ -69,8 +69,12 @@ impl Tombstone {
         Self::Replicas { group: group.id, lanes: group.policy.lanes }
     }
 
-    pub(crate) fn of_shards(group: &Group) -> Self {
-        Self::Shards { group: group.id, lanes: group.policy.lanes }
+    /// Returns the tombstone of the stores of one `kind` that a node no longer has.
+    pub(crate) fn of_stores(group: &Group, kind: crate::StoreKind) -> Self {
+        match kind {
+            crate::StoreKind::Replicas => Self::of_replicas(group),
+            crate::StoreKind::Shards => Self::Shards { group: group.id, lanes: group.policy.lanes },
+        }
     }
 
     /// Returns the tombstone of the data that `event` deletes.

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::object::parsed_text;
 use crate::{ApiErrorKind, Reason};
-use crate::{Group, Name, NameError, Node, NodeId, REPLICAS_MAX, StoreRole};
+use crate::{Group, Name, NameError, Node, NodeId, REPLICAS_MAX, StoreKind, StoreRole};
 
-/// The unit of failure that no two replicas of a group have in common.
+/// The unit of failure that no two replicas of a segment, and no two shards of a stripe, have in common.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum FailureDomain {
@@ -40,6 +40,11 @@ impl FailureDomain {
         *self == Self::Device
     }
 
+    /// Returns true if data that is spread over these domains is also spread over the domains `other`.
+    pub fn implies(&self, other: &Self) -> bool {
+        self == other || matches!((self, other), (_, Self::Device) | (Self::Label(_), Self::Node))
+    }
+
     /// Returns the text that nodes in the same domain have in common, or `None` if `node` is in no domain.
     pub(crate) fn of<'a>(&self, node: &'a Node) -> Option<&'a str> {
         match self {
@@ -48,45 +53,71 @@ impl FailureDomain {
         }
     }
 
-    /// Returns the number of replicas of a group that may be in one domain. With 2, the domains are *sites*.
-    pub(crate) fn replicas_per_domain(&self, replicas: u8) -> usize {
-        if matches!(self, Self::Label(_)) && replicas == REPLICAS_MAX { 2 } else { 1 }
+    /// Returns the number of stores of a copyset of `size` that may have the same value of [`Self::of`]. Labels that are shared by
+    /// 2 replicas are *sites*.
+    pub(crate) fn stores_per_domain(&self, kind: StoreKind, size: u8) -> usize {
+        match self {
+            Self::Device => size.into(),
+            Self::Label(_) if kind == StoreKind::Replicas && size == REPLICAS_MAX => 2,
+            Self::Label(_) | Self::Node => 1,
+        }
+    }
+
+    /// Returns the number of regular stores of one kind that a node may have, if a copyset has `size` stores.
+    pub(crate) fn stores_per_node(&self, size: u8) -> usize {
+        if self.is_device() { size.into() } else { 1 }
     }
 }
 
 impl Group {
-    /// Checks that the failure domain lets replicas of the group `name` be on other nodes than its `owner`.
-    pub(crate) fn check_spans_nodes(&self, name: &Name, owner: impl fmt::Display) -> Result<(), Reason> {
-        if self.spans_nodes() {
-            return Ok(());
-        }
+    /// Returns true if the failure domain lets `node` have a regular store. The domain `device` admits only the owner.
+    pub fn admits(&self, node: NodeId) -> bool {
+        !self.failure_domain.is_device() || node == self.owner
+    }
+
+    /// Returns the error for a node that the group `name` does not [admit](Self::admits).
+    pub(crate) fn admits_only(&self, name: &Name, owner: impl fmt::Display) -> Reason {
         let hint = match self.has_lanes() {
             true => format!("replicate it first: ashlar group set {name} --replicas 3 --failure-domain node"),
             false => "copy its volumes to a log-structured group through a host, and delete them".to_owned(),
         };
-        Err(Reason::new(ApiErrorKind::Conflict, format!("all its data is on node {owner}")).hint(hint))
+        Reason::new(ApiErrorKind::Conflict, format!("all its data is on node {owner}")).hint(hint)
     }
 
-    /// Checks [`Self::check_copyset`] for each copyset.
-    pub(crate) fn check_domains<'a>(&self, record: impl Fn(NodeId) -> &'a Node) -> Result<(), String> {
-        let mut positions = 0..self.layout.copysets.len();
-        positions
-            .try_for_each(|position| self.check_copyset(self.layout.copyset_nodes(position).map(&record)))
+    /// Returns the number of stores of a copyset of one `kind` that may be in one failure domain, or on the devices of one node.
+    pub(crate) fn stores_per_domain(&self, kind: StoreKind) -> usize {
+        self.failure_domain.stores_per_domain(kind, self.copyset_size(kind))
     }
 
-    /// Checks that `nodes`, apart from removed ones, are in distinct failure domains; or that they are distinct, and no site
-    /// has more than 2 of them.
-    pub(crate) fn check_copyset<'a>(&self, nodes: impl Iterator<Item = &'a Node>) -> Result<(), String> {
-        if !self.spans_nodes() {
-            return Ok(());
-        }
+    /// Returns the number of regular stores of one `kind` that a node may have.
+    pub(crate) fn stores_per_node(&self, kind: StoreKind) -> usize {
+        self.failure_domain.stores_per_node(self.copyset_size(kind))
+    }
+
+    /// Checks [`Self::check_copyset`] for each copyset of one `kind`.
+    pub(crate) fn check_domains<'a>(
+        &self,
+        kind: StoreKind,
+        record: impl Fn(NodeId) -> &'a Node,
+    ) -> Result<(), String> {
+        let layout = self.layout_of(kind);
+        (0..layout.copysets.len())
+            .try_for_each(|at| self.check_copyset(kind, layout.copyset_nodes(at).map(&record)))
+    }
+
+    /// Checks that no failure domain and no node has too many of the stores on `nodes`. Removed nodes do not count.
+    pub(crate) fn check_copyset<'a>(
+        &self,
+        kind: StoreKind,
+        nodes: impl Iterator<Item = &'a Node>,
+    ) -> Result<(), String> {
         let domain = &self.failure_domain;
-        let limit = domain.replicas_per_domain(self.policy.replicas);
         let mut seen: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for node in nodes.filter(|node| !node.removed) {
             let own = domain.of(node).ok_or_else(|| format!("node {} has no label {domain}", node.name))?;
             let others = seen.entry(own).or_default();
-            if others.len() >= limit || others.contains(&node.name.as_str()) {
+            let on_node = others.iter().filter(|other| **other == node.name.as_str()).count();
+            if others.len() >= self.stores_per_domain(kind) || on_node >= self.stores_per_node(kind) {
                 return Err(format!("nodes {} and {} have the same {domain}", others.join(", "), node.name));
             }
             others.push(node.name.as_str());
@@ -94,9 +125,14 @@ impl Group {
         Ok(())
     }
 
+    /// Returns true if the failure domains are sites, each of which may have several replica nodes.
+    pub(crate) fn has_sites(&self, kind: StoreKind) -> bool {
+        self.stores_per_domain(kind) > self.stores_per_node(kind)
+    }
+
     /// Implements [`Membership::site_masks`](crate::Membership::site_masks) for the given node records.
     pub(crate) fn site_masks<'a>(&self, record: impl Fn(NodeId) -> &'a Node) -> Vec<u64> {
-        if self.failure_domain.replicas_per_domain(self.policy.replicas) == 1 {
+        if !self.has_sites(StoreKind::Replicas) {
             return Vec::new();
         }
         let mut sites: BTreeMap<_, u64> = BTreeMap::new();

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Why a replica or the ownership of a group moves, most urgent first.
+/// Why a replica, a shard or the ownership of a group moves, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MoveCause {
@@ -18,16 +18,11 @@ pub enum MoveCause {
     Locality,
     /// Utilisation or ownership is uneven.
     Balance,
-    /// The group's new erasure code does not have the shard index, or its new failure domain excludes the node.
+    /// The group's new policy needs fewer replicas or shards, or its new failure domain excludes the node.
     Convert,
 }
 
 impl MoveCause {
-    /// Returns true if the move does not wait for a checkpoint, which may be impossible without it.
-    pub(crate) fn is_urgent(self) -> bool {
-        matches!(self, Self::Heal | Self::Full)
-    }
-
     /// Returns the name used on the command line and in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -48,7 +43,7 @@ impl MoveCause {
 pub struct StoreMove {
     /// The number of the store that has lost its place.
     pub from: u8,
-    /// The number of the store that has taken the place, or `None` if the replica count was lowered.
+    /// The number of the store that has taken the place, or `None` if the copyset has become smaller.
     pub to: Option<u8>,
     /// Why the data moves.
     pub cause: MoveCause,

@@ -1,18 +1,43 @@
-//! The stores of a group's replicas, and its copysets. `docs/design/placement.md` has the safety arguments.
+//! The stores of a group, and its copysets. `docs/design/placement.md` has the safety arguments.
 //!
-//! A *store* is the group's part of the pool of one node. Its number names it in chunk IDs and in lane records. A *copyset*
-//! has one store for each replica, in different failure domains. The owner keeps each segment on one copyset.
+//! A *store* is the group's part of the pool of one node. It holds either replicas or shards. Its number names it in chunk IDs
+//! and in lane records. A *copyset* has one store for each replica, or for each shard, in different failure domains. The owner
+//! keeps each segment and each stripe on one copyset.
 
 use serde::{Deserialize, Serialize};
 
 use super::usage::is_default;
-use crate::{Group, MoveCause, NodeId, StoreMove};
+use crate::{NodeId, StoreMove};
 
-/// Maximum number of stores of a group. Their numbers are below this value, so that a `u64` can be a set of them.
+/// Maximum number of stores of one kind of a group. Their numbers are below this value, so that a `u64` can be a set of them.
 pub const STORES_MAX: u8 = 64;
 
-/// Maximum number of copysets of a group.
+/// Maximum number of copysets of one kind of a group.
 pub const COPYSETS_MAX: usize = 24;
+
+/// What a store holds. The stores of each kind have a [`Layout`] of their own.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StoreKind {
+    /// The replicas of segments.
+    #[default]
+    Replicas,
+    /// The shards of stripes.
+    Shards,
+}
+
+impl StoreKind {
+    /// Both kinds.
+    pub const ALL: [Self; 2] = [Self::Replicas, Self::Shards];
+
+    /// Returns `replica` or `shard`, for messages.
+    pub fn noun(self) -> &'static str {
+        match self {
+            Self::Replicas => "replica",
+            Self::Shards => "shard",
+        }
+    }
+}
 
 /// The function of a store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,17 +91,18 @@ impl Store {
     }
 }
 
-/// Where the replicas of a group are. It is empty unless the group [has lanes](Group::has_lanes).
+/// Where the replicas of a group are, or where its shards are.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Layout {
-    /// Increases with each change of the stores or the copysets.
+    /// In the layout of the replicas, it increases with each change of either layout, of the replica counts or of the failure
+    /// domain. The layout of the shards records the value that its own last change had.
     #[serde(skip_serializing_if = "is_default")]
     pub version: u64,
     /// The stores, in the order in which they have joined.
     pub stores: Vec<Store>,
-    /// The numbers of the stores of each copyset. The owner is in the first copyset. With the failure domain `device`, there
-    /// is only one, and all its stores are on the owner.
+    /// The numbers of the stores of each copyset. The owner is in the first copyset of the replicas. With the failure domain
+    /// `device`, there is only one, and all its stores are on the owner.
     pub copysets: Vec<Vec<u8>>,
     /// The moves in flight.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -92,7 +118,7 @@ pub fn store_mask(numbers: impl IntoIterator<Item = u8>) -> u64 {
 }
 
 impl Layout {
-    /// Returns the layout of a new group, with one copyset on the `nodes`.
+    /// Returns the layout of a new group, with one copyset on the `nodes` unless there are none.
     pub fn on_nodes(nodes: &[NodeId]) -> Self {
         let store = |(number, node): (u8, &NodeId)| Store {
             number,
@@ -102,11 +128,11 @@ impl Layout {
             role: StoreRole::Regular,
         };
         let stores: Vec<_> = (0..).zip(nodes).map(store).collect();
-        let copyset = stores.iter().map(|store| store.number).collect();
+        let copyset = Some(stores.iter().map(|store| store.number).collect()).filter(|_| !nodes.is_empty());
         Self {
             last_number: (stores.len() as u8).saturating_sub(1),
             stores,
-            copysets: vec![copyset],
+            copysets: Vec::from_iter(copyset),
             ..Self::default()
         }
     }
@@ -131,6 +157,21 @@ impl Layout {
         self.mask_of(|store| store.is_on(node))
     }
 
+    /// Returns each node that may have chunks once, those of the first copyset first.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        distinct(self.copyset_nodes(0).chain(self.stores.iter().flat_map(Store::nodes)))
+    }
+
+    /// Returns the stores that are in a copyset.
+    pub fn regular(&self) -> impl Iterator<Item = &Store> + Clone {
+        self.stores.iter().filter(|store| store.role == StoreRole::Regular)
+    }
+
+    /// Returns the number of regular stores of `node`. Each needs a device of its own for a segment or a stripe.
+    pub fn regular_count(&self, node: NodeId) -> usize {
+        self.regular().filter(|store| store.node == node).count()
+    }
+
     /// Returns the spares.
     pub fn spares(&self) -> impl Iterator<Item = &Store> + Clone {
         self.stores.iter().filter(|store| store.role == StoreRole::Spare)
@@ -138,7 +179,7 @@ impl Layout {
 
     /// Returns the first regular store of `node`.
     pub fn regular_store(&self, node: NodeId) -> Option<&Store> {
-        self.stores.iter().find(|store| store.node == node && store.role == StoreRole::Regular)
+        self.regular().find(|store| store.node == node)
     }
 
     /// Returns the stores of the copyset at `position`.
@@ -167,6 +208,11 @@ impl Layout {
         moves.filter_map(|it| Some((it, self.store(it.from)?)))
     }
 
+    /// Returns the nodes that have the data of `store`: its own, and those from which data moves to it.
+    pub fn data_nodes(&self, store: &Store) -> impl Iterator<Item = NodeId> {
+        store.nodes().chain(self.moves_to(store.number).flat_map(|(_, source)| source.nodes()))
+    }
+
     /// Returns the bit mask of the stores that are the destination of a move.
     pub fn receiving_stores(&self) -> u64 {
         store_mask(self.moves.iter().filter_map(|it| it.to))
@@ -180,16 +226,6 @@ impl Layout {
     /// Returns true if `other` has the same stores, with the same roles, in the same copysets.
     pub(crate) fn has_stores_of(&self, other: &Self) -> bool {
         (&self.stores, &self.copysets) == (&other.stores, &other.copysets)
-    }
-
-    /// Returns true if all chunks are on `node`.
-    pub(crate) fn is_confined_to(&self, node: NodeId) -> bool {
-        self.stores.iter().flat_map(Store::nodes).all(|other| other == node)
-    }
-
-    /// Returns a copy with the next version, which the methods below then change.
-    pub(crate) fn next(&self) -> Self {
-        Self { version: self.version.saturating_add(1), ..self.clone() }
     }
 
     /// Adds an empty store on `node`, as a spare. Returns its number, or `None` if all numbers are in use.
@@ -234,7 +270,7 @@ impl Layout {
     }
 
     /// Makes the stores in the copysets regular, and has the other regular ones leave.
-    fn settle_roles(&mut self) {
+    pub(super) fn settle_roles(&mut self) {
         let used = self.copyset_masks().fold(0, |all, mask| all | mask);
         let unused = self.mask_of(|store| store.role == StoreRole::Regular) & !used;
         self.set_role(unused, StoreRole::Leaving { since: self.version });
@@ -257,125 +293,25 @@ impl Layout {
         Some(Self { stores: self.stores.iter().map(store).collect::<Option<_>>()?, ..self.clone() })
     }
 
-    /// Returns true if the numbers and the roles are consistent, and each copyset has `replicas` stores.
-    pub(crate) fn is_well_formed(&self, replicas: u8) -> bool {
+    /// Returns true if the numbers and the roles are consistent, and each copyset has `size` stores. With a `size` of 0,
+    /// there must be no copyset.
+    pub(crate) fn is_well_formed(&self, size: u8) -> bool {
         let numbers = || self.stores.iter().map(|store| store.number);
         let is_known = |number: &u8| self.store(*number).is_some();
         let is_copyset = |it: &Vec<u8>| {
-            it.len() == usize::from(replicas)
+            it.len() == usize::from(size)
                 && it.iter().all(is_known)
                 && distinct(it.iter()).count() == it.len()
         };
         numbers().chain([self.last_number]).all(|number| number < STORES_MAX)
             && store_mask(numbers()).count_ones() as usize == self.stores.len()
             && self.stores.iter().all(|it| distinct(it.nodes()).count() == it.nodes().count())
-            && (1..=COPYSETS_MAX).contains(&self.copysets.len())
+            && self.copysets.len() <= COPYSETS_MAX
+            && self.copysets.is_empty() == (size == 0)
             && self.copysets.iter().all(is_copyset)
             && self.copyset_masks().fold(0, |all, mask| all | mask)
                 == self.mask_of(|it| it.role == StoreRole::Regular)
             && self.moves.iter().all(|it| is_known(&it.from) && it.to.iter().all(is_known))
-    }
-}
-
-impl Group {
-    /// Returns each node that stores chunks of the group once: those with a store, and then those with only shards.
-    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
-        self.store_nodes().chain(self.shard_holders().filter(|node| self.layout.stores_on(*node) == 0))
-    }
-
-    /// Returns each node that has a store once, those of the first copyset first.
-    pub fn store_nodes(&self) -> impl Iterator<Item = NodeId> {
-        distinct(self.replica_nodes().chain(self.layout.stores.iter().flat_map(Store::nodes)))
-    }
-
-    /// Returns the node of each store of the first copyset. These are the nodes that can own the group.
-    pub fn replica_nodes(&self) -> impl Iterator<Item = NodeId> + Clone {
-        self.layout.copyset_nodes(0)
-    }
-
-    /// Returns true if `node` is one of the [`Self::replica_nodes`].
-    pub fn is_replica_node(&self, node: NodeId) -> bool {
-        self.replica_nodes().any(|other| other == node)
-    }
-
-    /// Returns the number of replicas of a segment that `node` takes. Each needs its own device.
-    pub fn replicas_on(&self, node: NodeId) -> usize {
-        self.layout.stores.iter().filter(|it| it.node == node && it.role == StoreRole::Regular).count()
-    }
-
-    /// Returns true until the data has left the places that the group's new failure domain does not allow. One failure
-    /// may cost several replicas or shards meanwhile.
-    pub fn is_spreading(&self) -> bool {
-        let replicas = self.layout.moves.iter().filter(|it| it.to.is_some()).map(|it| it.cause);
-        let shards = self.draining_shards.iter().filter(|it| usize::from(it.index) < self.shard_nodes.len());
-        self.spans_nodes() && replicas.chain(shards.map(|it| it.cause)).any(|it| it == MoveCause::Convert)
-    }
-
-    /// Returns true if `node` is one of the [`Group::nodes`].
-    pub fn is_stored_on(&self, node: NodeId) -> bool {
-        self.layout.stores_on(node) != 0 || self.shard_index(node).is_some()
-    }
-
-    /// Returns true if `node` stores replicas or shards. Being a spare does not count.
-    pub fn is_placed_on(&self, node: NodeId) -> bool {
-        self.layout.stores.iter().any(|it| it.is_on(node) && it.role != StoreRole::Spare)
-            || self.shard_index(node).is_some()
-    }
-
-    /// Returns the node that should own the group: the one that it is pinned to, or else that of its host.
-    pub fn preferred_owner(&self) -> Option<NodeId> {
-        self.pinned.or(self.follows)
-    }
-
-    /// Returns true if the owner must close the group before the store on `from` is replaced by one on `to`. That is the case
-    /// if the owner may change, and if a pool gets a second store of the group.
-    pub(crate) fn needs_handover(&self, from: NodeId, to: NodeId, cause: MoveCause) -> bool {
-        from == self.owner || from == to || cause == MoveCause::Locality
-    }
-
-    /// Brings the roles and the usage in line with changed copysets, and merges the copysets that have become equal.
-    pub(crate) fn settle_copysets(&mut self) {
-        let further_bytes = &mut self.usage.further_copyset_bytes;
-        further_bytes.resize(self.layout.copysets.len() - 1, 0);
-        for position in (1..self.layout.copysets.len()).rev() {
-            let masks: Vec<_> = self.layout.copyset_masks().collect();
-            let Some(equal) = masks[..position].iter().position(|mask| *mask == masks[position]) else {
-                continue;
-            };
-            self.layout.copysets.remove(position);
-            let bytes = further_bytes.remove(position - 1);
-            // The first copyset has whatever the others do not.
-            if let Some(total) = equal.checked_sub(1).map(|at| &mut further_bytes[at]) {
-                *total = total.saturating_add(bytes);
-            }
-        }
-        self.layout.settle_roles();
-        // A move out of a store that stays ends with the report that nothing is left to copy. The owner sends that report only
-        // if it differs from the estimate.
-        let regular = self.layout.mask_of(|store| store.role == StoreRole::Regular);
-        if self.layout.moves.iter().any(|it| regular >> it.from & 1 == 1) {
-            self.usage.rebuild_bytes = self.usage.rebuild_bytes.max(1);
-        }
-        self.usage.incomplete &= regular;
-    }
-
-    /// Gives the place of the store `from` in the copyset at `position` to the store `to`.
-    pub(crate) fn substitute(&mut self, position: usize, from: u8, to: u8) {
-        self.layout.copysets[position].iter_mut().filter(|it| **it == from).for_each(|it| *it = to);
-        if self.usage.incomplete >> from & 1 == 1 {
-            self.usage.incomplete |= 1 << to;
-        }
-    }
-
-    /// Returns the group after a disk has been moved from node `from` to node `to`, which may now have chunks of every store
-    /// and every shard index of `from`.
-    pub(crate) fn with_moved_disk(&self, from: NodeId, to: NodeId) -> Self {
-        let mut after = Self { layout: self.layout.next(), ..self.clone() };
-        for store in after.layout.stores.iter_mut().filter(|it| it.is_on(from) && !it.is_on(to)) {
-            store.other_nodes.push(to);
-        }
-        after.share_shards(from, to);
-        after
     }
 }
 

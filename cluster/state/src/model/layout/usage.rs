@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Group, GroupId, NodeId, Snapshot};
+use crate::{Group, GroupId, NodeId, Snapshot, StoreKind};
 
 /// Maximum number of groups in one [`NodeReport::ReportUsage`](crate::NodeReport::ReportUsage).
 pub const USAGE_REPORTS_MAX: usize = 1024;
@@ -29,7 +29,7 @@ pub struct GroupUsage {
     /// until it is first known, and in a cluster without projects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_bytes: Option<u64>,
-    /// Bit mask of the regular stores that lack data. A chunk that a reachable leaving store has is not lacking.
+    /// Bit mask of the regular stores of replicas that lack data. A chunk that a reachable leaving store has is not lacking.
     #[serde(skip_serializing_if = "is_default")]
     pub incomplete: u64,
     /// The data that has yet to be copied, over all replicas, in bytes.
@@ -38,16 +38,19 @@ pub struct GroupUsage {
     /// The part of `bytes` that belongs on each copyset after the first. The first copyset has the rest.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub further_copyset_bytes: Vec<u64>,
-    /// The space that the shards with one index need after compaction, in bytes. It is not part of `bytes`.
+    /// The space that one shard of every stripe needs after compaction, in bytes. It is not part of `bytes`.
     #[serde(skip_serializing_if = "is_default")]
     pub shard_bytes: u64,
-    /// Bit mask of the shard indexes that lack data. Shards on a reachable draining node are not lacking.
+    /// Like `incomplete`, for the stores of shards.
     #[serde(skip_serializing_if = "is_default")]
-    pub incomplete_shards: u32,
-    /// The space that compaction can free of one replica, in bytes. It is 0 unless the group spans nodes.
+    pub incomplete_shards: u64,
+    /// Like `further_copyset_bytes`, for `shard_bytes` and the copysets of shards.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub further_shard_bytes: Vec<u64>,
+    /// The space that compaction can free of one replica, in bytes. It is 0 while only the owner has data.
     #[serde(skip_serializing_if = "is_default")]
     pub reclaimable_bytes: u64,
-    /// The space that compaction can free of the shards with one index, in bytes. It is 0 unless the group spans nodes.
+    /// The space that compaction can free of one shard of every stripe, in bytes. It is 0 while only the owner has data.
     #[serde(skip_serializing_if = "is_default")]
     pub reclaimable_shard_bytes: u64,
     /// The replica count before a change of policy whose copies are not complete yet. A rebuild up to this count is a
@@ -61,6 +64,37 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 impl GroupUsage {
+    /// Returns the bit mask of the regular stores of one `kind` that lack data.
+    pub fn incomplete_of(&self, kind: StoreKind) -> u64 {
+        match kind {
+            StoreKind::Replicas => self.incomplete,
+            StoreKind::Shards => self.incomplete_shards,
+        }
+    }
+
+    pub(crate) fn incomplete_mut(&mut self, kind: StoreKind) -> &mut u64 {
+        match kind {
+            StoreKind::Replicas => &mut self.incomplete,
+            StoreKind::Shards => &mut self.incomplete_shards,
+        }
+    }
+
+    /// Returns the bytes that belong on each copyset of one `kind` after the first.
+    pub fn further_bytes(&self, kind: StoreKind) -> &[u64] {
+        match kind {
+            StoreKind::Replicas => &self.further_copyset_bytes,
+            StoreKind::Shards => &self.further_shard_bytes,
+        }
+    }
+
+    /// Returns [`Self::further_bytes`] for a change.
+    pub fn further_bytes_mut(&mut self, kind: StoreKind) -> &mut Vec<u64> {
+        match kind {
+            StoreKind::Replicas => &mut self.further_copyset_bytes,
+            StoreKind::Shards => &mut self.further_shard_bytes,
+        }
+    }
+
     /// Returns true if other replicas or shards are incomplete than in `other`.
     pub fn lacks_other_data_than(&self, other: &Self) -> bool {
         (self.incomplete, self.incomplete_shards) != (other.incomplete, other.incomplete_shards)
@@ -71,7 +105,8 @@ impl GroupUsage {
         let exceeds = |one: u64, other: u64, fraction: u64| {
             one.abs_diff(other) > CHANGE_BYTES_MIN.max(committed.bytes.max(committed.shard_bytes) / fraction)
         };
-        let mut copysets = self.further_copyset_bytes.iter().zip(&committed.further_copyset_bytes);
+        let of_kind = |kind| self.further_bytes(kind).iter().zip(committed.further_bytes(kind));
+        let mut copysets = StoreKind::ALL.into_iter().flat_map(of_kind);
         let holds_less = match (self.held_bytes, committed.held_bytes) {
             (Some(0), Some(before)) => before > 0,
             (Some(now), Some(before)) => before.saturating_sub(now) > CHANGE_BYTES_MIN.max(before / 32),
@@ -150,6 +185,12 @@ impl Group {
             .unwrap_or_else(|| saturate(self.snapshots.values().map(Snapshot::size_bytes).sum()))
     }
 
+    /// Returns the size of one copy of the data in the stores of one `kind`, in bytes.
+    pub(crate) fn data_bytes(&self, kind: StoreKind) -> u64 {
+        let part_bytes = if kind == StoreKind::Replicas { self.usage.bytes } else { self.usage.shard_bytes };
+        part_bytes.saturating_mul(self.stores_needed_for_reads(kind).into())
+    }
+
     /// Clears the estimate of the data to copy, if nothing is moving or incomplete.
     pub(crate) fn settle_usage(&mut self) {
         if !self.is_moving() && !self.usage.lacks_other_data_than(&GroupUsage::default()) {
@@ -157,23 +198,24 @@ impl Group {
         }
     }
 
-    /// Returns the part of a replica of `replica_bytes` that belongs on the copyset at `position`.
-    pub(crate) fn copyset_bytes(&self, replica_bytes: u64, position: usize) -> u64 {
-        let further = &self.usage.further_copyset_bytes;
+    /// Returns the part of a replica, or of one shard of every stripe, that belongs on the copyset at `position`. All copysets
+    /// of that `kind` together have `total_bytes`.
+    pub(crate) fn copyset_bytes(&self, kind: StoreKind, total_bytes: u64, position: usize) -> u64 {
+        let further = self.usage.further_bytes(kind);
         match position.checked_sub(1) {
             Some(at) => further.get(at).copied().unwrap_or(0),
-            None => further.iter().copied().fold(replica_bytes, u64::saturating_sub),
+            None => further.iter().copied().fold(total_bytes, u64::saturating_sub),
         }
     }
 
-    /// Returns the part of a replica of `replica_bytes` that belongs on `node`, or else the part that is leaving `node`.
-    pub(crate) fn share_bytes(&self, replica_bytes: u64, node: NodeId) -> u64 {
-        let layout = &self.layout;
+    /// Returns the part of `total_bytes` that belongs on a store of `node`, or else the part that is leaving `node`.
+    pub(crate) fn share_bytes(&self, kind: StoreKind, total_bytes: u64, node: NodeId) -> u64 {
+        let layout = self.layout_of(kind);
         let Some(store) = layout.regular_store(node) else {
             let is_own = |number: u8| layout.store(number).is_some_and(|store| store.node == node);
             return layout.moves.iter().filter(|it| is_own(it.from)).map(|it| it.bytes).max().unwrap_or(0);
         };
         let positions = (0..layout.copysets.len()).filter(|at| layout.copysets[*at].contains(&store.number));
-        positions.map(|position| self.copyset_bytes(replica_bytes, position)).fold(0, u64::saturating_add)
+        positions.map(|position| self.copyset_bytes(kind, total_bytes, position)).fold(0, u64::saturating_add)
     }
 }

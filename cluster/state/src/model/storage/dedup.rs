@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{FailureDomain, Group, Name, Policy};
+use crate::{Group, Name, Policy};
 
 /// The size of a block store's volume, in bytes. It is thin, and its block numbers are not reused.
 pub const BLOCK_STORE_BYTES: u64 = 1 << 50;
@@ -38,12 +38,8 @@ impl Group {
 
     /// Returns true if the group survives the failures that `other` survives.
     pub fn is_as_redundant_as(&self, other: &Group) -> bool {
-        let covers_domain = match &other.failure_domain {
-            FailureDomain::Device => self.spans_nodes() || self.owner == other.owner,
-            FailureDomain::Node => self.spans_nodes(),
-            label @ FailureDomain::Label(_) => self.failure_domain == *label,
-        };
-        covers_domain
+        self.failure_domain.implies(&other.failure_domain)
+            && self.admits(other.owner)
             && redundancy(&self.policy) >= redundancy(&other.policy)
             && self.policy.usual_min_replicas() >= other.policy.usual_min_replicas()
             && self.policy.min_replicas >= other.policy.min_replicas

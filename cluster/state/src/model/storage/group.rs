@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use crate::model::layout::usage::is_default;
 use crate::{
-    ApiErrorKind, Backing, DataKey, DedupRole, DrainingShard, ErasureCode, FailureDomain, GroupUsage, Labels,
-    Layout, Map, Name, NodeId, Reason, Schedule, Secret, Snapshot, VolumeId,
+    ApiErrorKind, Backing, DataKey, DedupRole, ErasureCode, FailureDomain, GroupUsage, Labels, Layout, Map,
+    Name, NodeId, Reason, Schedule, Secret, Snapshot, VolumeId,
 };
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
@@ -183,15 +183,14 @@ pub struct Group {
     /// The unit of failure that no two replicas have in common.
     #[serde(default, skip_serializing_if = "FailureDomain::is_device")]
     pub failure_domain: FailureDomain,
-    /// The stores and the copysets of its replicas. They change without a new epoch.
+    /// The stores and the copysets of its replicas. They change without a new epoch. It is empty unless the group
+    /// [has lanes](Group::has_lanes).
     #[serde(default, skip_serializing_if = "is_default")]
     pub layout: Layout,
-    /// The home of each shard index. Empty unless the group is erasure-coded.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub shard_nodes: Vec<NodeId>,
-    /// The former homes, whose shards have yet to be moved or converted.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub draining_shards: Vec<DrainingShard>,
+    /// The stores and the copysets of its shards. It has copysets only if the group has an erasure code, and keeps leaving
+    /// stores until the stripes of an earlier code have been converted.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub shard_layout: Layout,
     /// The node that an operator wants to own it. It may have left the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned: Option<NodeId>,
@@ -252,11 +251,6 @@ impl Group {
         !self.layout.stores.is_empty()
     }
 
-    /// Returns true if the replicas are placed on different nodes, rather than on the devices of the owner.
-    pub fn spans_nodes(&self) -> bool {
-        !self.failure_domain.is_device()
-    }
-
     /// Returns true if a node other than the owner has a replica with which it could serve the group.
     pub fn can_fail_over(&self) -> bool {
         self.replica_nodes().any(|node| node != self.owner)
@@ -266,7 +260,7 @@ impl Group {
     pub(crate) fn has_placement_of(&self, other: &Self) -> bool {
         self.layout.has_stores_of(&other.layout)
             && self.policy == other.policy
-            && (&self.shard_nodes, &self.draining_shards) == (&other.shard_nodes, &other.draining_shards)
+            && self.shard_layout.has_stores_of(&other.shard_layout)
     }
 
     /// Returns the engine's ids for the group's lanes. The engine treats each lane as a separate

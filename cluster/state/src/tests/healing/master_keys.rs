@@ -294,7 +294,13 @@ fn balancing_keeps_a_replica_on_a_node_whose_key_source_has_failed() {
     let from = holders.into_iter().find(|node| *node != group.owner).unwrap();
     let to = (1..=4).map(NodeId).find(|node| !group.first_copyset().contains(node)).unwrap();
     report(&mut world.state, from, &[9]);
-    let action = Action::ReplaceStore { group: name("db"), from, to, cause: MoveCause::Balance };
+    let action = Action::ReplaceStore {
+        kind: StoreKind::Replicas,
+        group: name("db"),
+        from,
+        to,
+        cause: MoveCause::Balance,
+    };
     assert_refused(&mut world.state, action, "master key");
 }
 

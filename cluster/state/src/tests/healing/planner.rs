@@ -126,7 +126,8 @@ impl World {
             "{events:?}"
         );
         for group in self.state.catalog().groups().values() {
-            group.check_domains(|node| &self.state.membership().nodes()[&node]).unwrap();
+            let record = |node| &self.state.membership().nodes()[&node];
+            group.store_kinds().for_each(|kind| group.check_domains(kind, record).unwrap());
         }
         self.moves.extend(moves.clone());
         moves
@@ -375,7 +376,11 @@ fn two_copysets_on_four_nodes_heal_into_one() {
     for lost in [N1, N2, N3, N4] {
         let mut world = World::of(&[100; 4]);
         world.create(N1, "db", THREE, 0);
-        world.run(Action::AddCopyset { group: name("db"), nodes: vec![N4, N2, N3] });
+        world.run(Action::AddCopyset {
+            kind: StoreKind::Replicas,
+            group: name("db"),
+            nodes: vec![N4, N2, N3],
+        });
         let further_copyset_bytes = vec![4 * GIB];
         world.report("db", GroupUsage { bytes: 10 * GIB, further_copyset_bytes, ..GroupUsage::default() });
         let lost_bytes = world.state.placer().node_load(lost).bytes;
@@ -410,7 +415,11 @@ fn full_nodes_do_not_lead_to_ever_more_copysets() {
 fn copyset_without_redundancy_is_healed_before_the_grace_period_ends() {
     let (mut world, further) = (World::of(&[100; 4]), NodeId(4));
     world.create(N1, "db", THREE, 10 * GIB);
-    world.run(Action::AddCopyset { group: name("db"), nodes: vec![further, N2, N3] });
+    world.run(Action::AddCopyset {
+        kind: StoreKind::Replicas,
+        group: name("db"),
+        nodes: vec![further, N2, N3],
+    });
     world.stop(further, 5000);
     assert_eq!(world.plan(), []);
     world.stop(N2, 5000);
@@ -479,7 +488,13 @@ fn move_to_a_node_without_a_replica_ends_the_following() {
         N1,
         Action::Report(NodeReport::FollowHost { group: name("db"), node: Some(N1) }),
     );
-    world.run(Action::ReplaceStore { group: name("db"), from: N2, to, cause: MoveCause::Locality });
+    world.run(Action::ReplaceStore {
+        kind: StoreKind::Replicas,
+        group: name("db"),
+        from: N2,
+        to,
+        cause: MoveCause::Locality,
+    });
     world.settle();
     assert_eq!((world.group("db").owner, world.group("db").follows), (to, None));
 }

@@ -28,6 +28,15 @@ fn refusal(world: &mut World, action: Action) -> String {
     submit(&mut world.state, N1, action).unwrap_err().cause
 }
 
+/// Returns the nodes of the first copyset of the shards.
+fn shard_nodes(world: &World) -> Vec<NodeId> {
+    world.group("db").shard_layout.copyset_nodes(0).collect()
+}
+
+fn leaving_count(world: &World) -> u32 {
+    world.group("db").shard_layout.mask_of(Store::is_leaving).count_ones()
+}
+
 /// Returns a cluster with a 4+2 group that has 10 GiB in each shard.
 fn filled(capacities: &[u64]) -> World {
     let mut world = World::of(capacities);
@@ -94,10 +103,10 @@ fn a_conversion_that_cannot_fit_is_refused_with_the_numbers() {
         "{cause}"
     );
     assert_eq!(fit(&world, 40, Some(2), None), Ok(()), "replicas span nodes");
-    let cause = fit(&world, 40, None, Some("2+1")).unwrap_err();
-    assert!(cause.contains("3 shards of 20480 MiB") && cause.contains("only 52224 MiB"), "{cause}");
-    assert_eq!(fit(&world, 40, None, Some("3+2")), Ok(()));
-    assert_eq!(fit(&filled(&[20, 20, 20, 30, 30, 30]), 40, None, Some("2+1")), Ok(()));
+    assert_eq!(fit(&world, 40, None, Some("2+1")), Ok(()), "so do shards");
+    let cause = fit(&world, 70, None, Some("2+1")).unwrap_err();
+    assert!(cause.contains("3 shards of 35840 MiB") && cause.contains("only 104448 MiB"), "{cause}");
+    assert_eq!(fit(&world, 70, None, Some("4+1")), Ok(()));
 }
 
 #[test]
@@ -120,18 +129,17 @@ fn a_conversion_may_relieve_full_nodes() {
 }
 
 #[test]
-fn a_conversion_keeps_the_homes_and_drains_the_surplus() {
+fn a_conversion_keeps_the_epoch_and_the_stores_that_it_can_use() {
     let mut world = filled(&[100; 6]);
-    let wide = world.group("db").clone();
-    assert_eq!((wide.policy.replicas, wide.policy.min_replicas, wide.shard_nodes.len()), (3, 2, 6));
+    let (wide, nodes) = (world.group("db").clone(), shard_nodes(&world));
+    assert_eq!((wide.policy.replicas, wide.policy.min_replicas, nodes.len()), (3, 2, 6));
     assert_eq!(
         State::decode(&world.state.encode()).unwrap().catalog().groups(),
         world.state.catalog().groups()
     );
 
     world.run(convert(None, code("2+1")));
-    assert_eq!(world.group("db").shard_nodes, wide.shard_nodes[..3]);
-    assert_eq!(world.group("db").draining_shard_indexes(), 0b11_1000);
+    assert_eq!((&shard_nodes(&world)[..], leaving_count(&world)), (&nodes[..3], 3));
     assert_eq!(world.group("db").first_copyset(), wide.first_copyset());
     world.run(convert(Some(2), None));
     world.run(vacate(&world.state, "db", u64::MAX));
@@ -139,10 +147,11 @@ fn a_conversion_keeps_the_homes_and_drains_the_surplus() {
     let tombstones: Vec<_> = world.state.tombstones().of(wide.first_copyset()[2]).copied().collect();
     assert!(tombstones.iter().all(|it| matches!(it, Tombstone::Replicas { .. })));
     world.run(convert(None, code("4+2")));
-    assert_eq!((&world.group("db").shard_nodes, world.group("db").is_moving()), (&wide.shard_nodes, false));
+    assert_eq!(world.group("db").shard_layout.stores, wide.shard_layout.stores);
+    assert_eq!((world.group("db").epoch, world.group("db").is_moving()), (wide.epoch, false));
 
     world.run(convert(Some(3), None));
-    assert_eq!(world.group("db").draining_shard_indexes(), 0b11_1111);
+    assert_eq!(leaving_count(&world), 6);
     assert_eq!(world.settle(), 0);
     assert_eq!(world.group("db").nodes().count(), 3);
 }
@@ -150,32 +159,32 @@ fn a_conversion_keeps_the_homes_and_drains_the_surplus() {
 #[test]
 fn a_seventh_node_takes_over_the_shards_of_a_lost_one() {
     let mut world = filled(&[100; 7]);
-    let lost = world.group("db").shard_nodes[5];
+    let lost = shard_nodes(&world)[5];
     world.stop(lost, 60_000);
     assert_eq!(world.settle(), 0);
     world.stop(lost, 600_000);
     assert_eq!(world.settle(), 10 * GIB);
     assert!(!world.group("db").is_stored_on(lost));
-    assert_eq!(world.state.placer().complete_shards(world.group("db")), 6);
+    assert_eq!(world.state.placer().complete_count(world.group("db"), StoreKind::Shards), 6);
 }
 
 #[test]
 fn stripes_without_redundancy_are_healed_at_once() {
     let mut world = filled(&[100; 7]);
-    let homes = world.group("db").shard_nodes.clone();
-    world.stop(homes[4], 10_000);
-    assert!(world.state.check_maintenance(homes[5]).is_ok());
-    world.stop(homes[5], 10_000);
-    assert!(world.state.check_maintenance(homes[3]).unwrap_err().cause.contains("3 complete shards"));
+    let nodes = shard_nodes(&world);
+    world.stop(nodes[4], 10_000);
+    assert!(world.state.check_maintenance(nodes[5]).is_ok());
+    world.stop(nodes[5], 10_000);
+    assert!(world.state.check_maintenance(nodes[3]).unwrap_err().cause.contains("3 complete shards"));
     assert_eq!(world.settle(), 10 * GIB);
 }
 
 #[test]
 fn a_drain_moves_shards_or_is_refused() {
     let world = filled(&[100; 6]);
-    assert!(world.state.check_drain(world.group("db").shard_nodes[5]).unwrap_err().cause.contains("shard"));
+    assert!(world.state.check_drain(shard_nodes(&world)[5]).unwrap_err().cause.contains("shard"));
     let mut world = filled(&[100; 7]);
-    let node = world.group("db").shard_nodes[1];
+    let node = shard_nodes(&world)[1];
     world.state.check_drain(node).unwrap();
     world.run(Action::DrainNode { node, draining: true });
     assert_eq!(world.settle(), 10 * GIB);
@@ -187,18 +196,47 @@ fn shards_leave_full_and_uneven_nodes() {
     for small_gib in [11, 20] {
         let mut world = filled(&[small_gib, 100, 100, 100, 100, 100, 100]);
         world.report("db", GroupUsage { bytes: 2 * GIB, shard_bytes: 10 * GIB, ..GroupUsage::default() });
-        assert_eq!(world.group("db").shard_index(N1), Some(0));
+        assert!(shard_nodes(&world).contains(&N1));
         assert_eq!(world.settle(), 10 * GIB);
-        assert_eq!(world.group("db").shard_index(N1), None);
+        assert_eq!(world.group("db").shard_layout.stores_on(N1), 0);
     }
 }
 
 #[test]
-fn an_abandoned_node_is_replaced_without_draining_shards() {
+fn an_abandoned_node_is_replaced_without_a_move() {
     let mut world = filled(&[100; 7]);
-    let lost = world.group("db").shard_nodes[2];
+    let lost = shard_nodes(&world)[2];
     world.state.remove_node(lost, TIME_MS);
     world.run(Action::ReplaceNode { node: lost });
     assert!(!world.state.membership().nodes().contains_key(&lost) && !world.group("db").is_moving());
-    assert_eq!((world.group("db").usage.incomplete_shards, world.state.check()), (0b100, Ok(())));
+    assert_eq!((world.group("db").usage.incomplete_shards, world.state.check()), (1 << 6, Ok(())));
+}
+
+#[test]
+fn stripes_that_outgrow_their_nodes_get_further_copysets() {
+    let mut world = World::of(&[100; 7]);
+    world.run(create("2+1", "node"));
+    world.report("db", GroupUsage { shard_bytes: 90 * GIB, ..GroupUsage::default() });
+    world.settle();
+    let layout = &world.group("db").shard_layout;
+    let has_space = |node| !world.state.placer().node_load(node).is_full();
+    assert!((0..layout.copysets.len()).any(|at| layout.copyset_nodes(at).all(has_space)), "{layout:?}");
+    assert_eq!(world.state.check(), Ok(()));
+}
+
+#[test]
+fn stripes_get_a_copyset_for_each_spread_size_and_a_loss_concerns_only_some() {
+    let mut world = World::of(&[10_000; 9]);
+    world.run(create("2+1", "node"));
+    // With the default of 1 TiB, 2.5 TiB of data need 3 copysets.
+    world.report("db", GroupUsage { shard_bytes: 1280 * GIB, ..GroupUsage::default() });
+    world.settle();
+    let usage =
+        GroupUsage { further_shard_bytes: vec![400 * GIB, 300 * GIB], ..world.group("db").usage.clone() };
+    world.report("db", usage);
+    let (group, layout) = (world.group("db"), &world.group("db").shard_layout);
+    assert_eq!((layout.copysets.len(), layout.nodes().count(), group.layout.copysets.len()), (3, 9, 1));
+    let lost = layout.copyset_nodes(2).next().unwrap();
+    let settings = PlannerSettings { balance: false, ..PlannerSettings::default() };
+    assert_eq!(world.state.forecast_with(&Scenario::Lose(lost), &settings).unwrap().bytes, 300 * GIB);
 }

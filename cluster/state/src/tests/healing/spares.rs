@@ -2,7 +2,7 @@
 
 use super::planner::{GIB, World};
 use crate::testing::{name, propose, vacate};
-use crate::{Action, Change, LaneUpdate, NodeId, NodeReport, Placement, StoreRole, Tombstone};
+use crate::{Action, Change, LaneUpdate, NodeId, NodeReport, Placement, StoreKind, StoreRole, Tombstone};
 
 /// Returns a cluster with the group `db`, whose replicas are on the nodes 1 and 2.
 fn world(capacities: &[u64]) -> World {
@@ -100,7 +100,7 @@ fn a_spare_is_in_another_failure_domain_than_the_working_stores() {
 fn a_store_that_has_been_a_spare_since_it_was_vacated_stays() {
     let mut world = world(&[100; 3]);
     let (from, to, cause) = (NodeId(2), NodeId(3), crate::MoveCause::Drain);
-    world.run(Action::ReplaceStore { group: name("db"), from, to, cause });
+    world.run(Action::ReplaceStore { kind: StoreKind::Replicas, group: name("db"), from, to, cause });
     let late = vacate(&world.state, "db", 0b10);
     assert_eq!(add_spare(&mut world, 0b1, 0b100), Some(from));
     assert_eq!(world.group("db").layout.stores_on(from), 0b10);

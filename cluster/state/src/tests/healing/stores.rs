@@ -15,11 +15,11 @@ fn world() -> World {
 }
 
 fn replace(from: NodeId, to: NodeId, cause: MoveCause) -> Action {
-    Action::ReplaceStore { group: name("db"), from, to, cause }
+    Action::ReplaceStore { kind: StoreKind::Replicas, group: name("db"), from, to, cause }
 }
 
 fn add_copyset(nodes: &[NodeId]) -> Action {
-    Action::AddCopyset { group: name("db"), nodes: nodes.into() }
+    Action::AddCopyset { kind: StoreKind::Replicas, group: name("db"), nodes: nodes.into() }
 }
 
 fn set_replicas(count: u8) -> Action {
@@ -142,8 +142,13 @@ fn store_stays_while_a_run_names_it_or_a_lane_was_not_examined() {
     let vacated = vacate(&world.state, "db", 0b10);
     assert!(refusal(&mut world, vacated.clone()).contains("may still have data"));
     world.run(commit(&world, 3, &[0b1101]));
-    let unexamined =
-        NodeReport::VacateStores { group: name("db"), layout_version: 1, stores: 0b10, lanes: 0b10 };
+    let unexamined = NodeReport::VacateStores {
+        kind: StoreKind::Replicas,
+        group: name("db"),
+        layout_version: 1,
+        stores: 0b10,
+        lanes: 0b10,
+    };
     assert!(refusal(&mut world, Action::Report(unexamined)).contains("may still have data"));
     world.run(vacated);
     let late = commit(&world, 4, &[0b1101, 0b111]);
@@ -158,6 +163,7 @@ fn interrupted_creation_of_a_lane_does_not_keep_a_store() {
     world.run(update_lane(&world, LaneUpdate::Commit { record }));
     world.run(replace(N2, N4, MoveCause::Balance));
     world.run(Action::Report(NodeReport::VacateStores {
+        kind: StoreKind::Replicas,
         group: name("db"),
         layout_version: 1,
         stores: 0b10,
@@ -179,6 +185,7 @@ fn lane_is_not_created_in_a_store_that_was_removed() {
             world.run(issue.clone());
         }
         world.run(Action::Report(NodeReport::VacateStores {
+            kind: StoreKind::Replicas,
             group: name("db"),
             layout_version: 1,
             stores: 0b10,
@@ -254,7 +261,7 @@ fn lower_count_keeps_the_owner_and_the_complete_stores() {
         let group = world.group("db");
         assert_eq!(
             (group.owner, group.epoch, group.leaving()),
-            (N1, epoch + 1, vec![(surplus, surplus.0 as u8 - 1)])
+            (N1, epoch, vec![(surplus, surplus.0 as u8 - 1)])
         );
         assert_eq!(world.state.tombstones().of(surplus).count(), 0);
         world.run(vacate(&world.state, "db", u64::MAX));

@@ -402,7 +402,13 @@ fn cut_stays_for_each_store_until_that_is_read() {
     const N4: NodeId = NodeId(4);
     let mut state = storage_cluster_of(4);
     perform(&mut state, N1, create("db"));
-    let replace = Action::ReplaceStore { group: name("db"), from: N2, to: N4, cause: MoveCause::Drain };
+    let replace = Action::ReplaceStore {
+        kind: StoreKind::Replicas,
+        group: name("db"),
+        from: N2,
+        to: N4,
+        cause: MoveCause::Drain,
+    };
     perform(&mut state, N1, replace);
     assert_eq!(
         cuts_after(&mut state, cut(5, 0b1110, 0b1010)),

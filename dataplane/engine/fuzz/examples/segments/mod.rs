@@ -266,7 +266,12 @@ fn checkpoint() -> Checkpoint {
             ),
             segment(SegmentId(2), SegmentKind::Log, None, None),
             SegmentRecord {
-                stripe: Some(StripeSource { stripe: stripe.into(), index: 1, secret: SECRET }),
+                stripe: Some(StripeSource {
+                    stripe: stripe.into(),
+                    index: 1,
+                    secret: SECRET,
+                    stores: vec![4, 0, 63],
+                }),
                 ..segment(SegmentId(6), SegmentKind::Relocated, None, Some(65536))
             },
         ],

@@ -11,11 +11,13 @@ use crate::lane::integrity::scrub::ScrubProgress;
 use crate::lane::integrity::verify::VerifyReport;
 use crate::lane::pacing::rebuild_budget::RebuildBudget;
 use crate::lane::{Lane, LaneError};
+use crate::layout::StoreKind;
 use crate::stripe::Code;
 
 impl<E: Env, C: Chunks> Lane<E, C> {
     /// Sets the erasure code of the lane's sealed data, or `None` for replicas. Existing data is converted in the
-    /// background. The setting is not persisted, and has no effect on a lane without stores for shards.
+    /// background. The setting is not persisted. Stripes are written only while the layout has a copyset with a store for each
+    /// shard.
     pub fn set_erasure_code(&self, code: Option<Code>) {
         self.0.encoder.set_erasure_code(code);
     }
@@ -29,16 +31,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub async fn encode_all(&self) -> Result<(), LaneError> {
         self.loaded().await?;
         self.0.encoder.encode_all().await
-    }
-
-    /// Verifies that the lane does not depend on the draining stores of the shards in the bit mask `indexes`. New
-    /// shards never go there, so the caller may commit their release.
-    ///
-    /// # Errors
-    /// [`LaneError::Unavailable`] if the rebuild or the conversion is not finished.
-    pub async fn verify_shard_release(&self, indexes: u32) -> Result<(), LaneError> {
-        self.loaded().await?;
-        self.0.shards.verify_shard_release(indexes).await
     }
 
     /// Verifies all data, maps and counts of the lane. Concurrent writes may cause spurious count mismatches.
@@ -93,11 +85,25 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
     }
 
-    /// Returns the number of segments that belong on each copyset, as far as that is known. The result is empty if the lane
-    /// has only one copyset.
+    /// Waits until the lane has adopted the layout that its coordinator has now, or has stopped.
+    pub async fn await_layout(&self) {
+        let base = &self.0.base;
+        self.notice_layout();
+        base.unless_stopped(base.segments.wait_until(|| !base.log().has_outdated_layout())).await;
+    }
+
+    /// Returns the number of segments or stripes that belong on each copyset of one `kind`, as far as that is known. The result
+    /// is empty unless the lane has several such copysets.
     #[must_use]
-    pub fn copyset_segments(&self) -> Vec<u64> {
-        self.0.census.current().map(|summary| summary.copyset_segments).unwrap_or_default()
+    pub fn copyset_counts(&self, kind: StoreKind) -> Vec<u64> {
+        let (summary, layout) = (self.0.census.current(), self.0.base.segments.layout());
+        let (mut counts, copysets) = match (summary, kind) {
+            (None, _) => return Vec::new(),
+            (Some(summary), StoreKind::Replicas) => (summary.copyset_segments, layout.copysets.len()),
+            (Some(summary), StoreKind::Shards) => (summary.copyset_stripes, layout.shard_copysets.len()),
+        };
+        counts.resize(if copysets > 1 { copysets } else { 0 }, 0);
+        counts
     }
 
     /// Catches up with the changes of the segments and stores, while other tasks run. After an opening or a failure,
@@ -131,11 +137,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[must_use]
     pub fn replication_status(&self) -> ReplicationStatus {
         self.0.health.replication_status()
-    }
-
-    /// Sets the number of replicas that new data must have, clamped to the replica count.
-    pub fn set_min_replicas(&self, count: u8) {
-        self.0.base.log().set_min_replicas(count);
     }
 
     /// Returns the number of segments with live data that only a node or a device has which may return, or 0 while the

@@ -1,8 +1,10 @@
 //! The methods of a lane that start and stop it, and run its background work on demand.
 
+use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_env::join::join;
 use ashlar_env::timeout::with_deadline;
 use ashlar_env::{DiskError, Env};
 
@@ -15,6 +17,7 @@ use crate::lane::requests::Request;
 use crate::lane::{Lane, LaneError};
 use crate::log::LogError;
 use crate::segment::ReplicaError;
+use crate::segment::Segments;
 
 /// The interval at which a failed lane checks whether it could be opened again.
 const WRITABLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,18 +48,20 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         });
         this.spawn(async |lane| lane.checkpointer.run_timed_checkpoints().await);
         this.spawn(async |lane| lane.range_locks.release_orphaned_locks().await);
-        if base.segments.is_replicated() {
-            this.spawn_once_loaded(async |lane| lane.repair.run_repairs().await);
-        }
         this.spawn(async |lane| lane.fetcher.watch_reads().await);
         if this.0.defragmenter.is_enabled() {
             this.spawn_once_loaded(async |lane| lane.defragmenter.run().await);
         }
-        if base.segments.stripes().has_stores() {
-            this.spawn_once_loaded(async |lane| lane.encoder.run().await);
-            this.spawn_once_loaded(async |lane| lane.shards.maintain().await);
-            this.spawn_once_loaded(async |lane| lane.shards.list_periodically().await);
-        }
+        this.spawn_once(Segments::is_replicated, async |lane| lane.repair.run_repairs().await);
+        let has_shard_stores = |segments: &Segments<C>| segments.stripes().has_stores();
+        this.spawn_once(has_shard_stores, async |lane| {
+            let tasks: [Pin<Box<dyn Future<Output = ()>>>; 3] = [
+                Box::pin(lane.encoder.run()),
+                Box::pin(lane.shards.maintain()),
+                Box::pin(lane.shards.list_periodically()),
+            ];
+            join(tasks).await;
+        });
         this.spawn(async |lane| lane.stores.follow_layout().await);
         this.spawn(async |lane| lane.space.serve_gc_requests().await);
         this
@@ -66,6 +71,21 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     fn spawn(&self, task: impl AsyncFnOnce(&Components<E, C>) + 'static) {
         let components = Rc::clone(&self.0);
         self.0.base.env.spawn(async move { task(&components).await });
+    }
+
+    /// Spawns a task like [`Self::spawn_once_loaded`] that only lanes with certain layouts need. It starts when `is_needed`
+    /// holds, and takes little memory until then.
+    fn spawn_once(
+        &self,
+        is_needed: fn(&Segments<C>) -> bool,
+        task: impl AsyncFnOnce(&Components<E, C>) + 'static,
+    ) {
+        self.spawn_once_loaded(async move |lane| {
+            let segments = &lane.base.segments;
+            if lane.base.unless_stopped(segments.wait_until(|| is_needed(segments))).await {
+                Box::pin(task(lane)).await;
+            }
+        });
     }
 
     /// Spawns a task like [`Self::spawn`] that needs to know all segments.

@@ -17,11 +17,13 @@ use ashlar_env::sync::WaitList;
 use super::Encoder;
 use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
 use crate::format::stripe::StripeRecord;
-use crate::ids::{CreationNumber, GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
+use crate::ids::{
+    CreationNumber, GRANULE_BYTES, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret, StoreSet,
+};
 use crate::lane::LaneError;
 use crate::lane::io::join_two;
 use crate::lane::segment_reader::StreamVerifier;
-use crate::stripe::{Code, is_outage};
+use crate::stripe::{NewStripe, is_outage};
 
 /// Maximum number of stripes that are written before a checkpoint frees the replicas of their sources.
 const STRIPES_PER_CHECKPOINT: usize = 4;
@@ -33,29 +35,11 @@ const READ_FAILURES_MAX: usize = 2 * REPLICAS_MAX;
 /// each attempt.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// At least k shards of a new stripe.
-#[derive(Clone, Copy)]
-pub(crate) struct ShardSet {
-    code: Code,
-    /// The bit mask of their indexes.
-    mask: u32,
-}
-
-impl ShardSet {
-    pub fn is_complete(self) -> bool {
-        self.mask.count_ones() as usize == self.code.shards()
-    }
-
-    fn indexes(self) -> impl Iterator<Item = u8> {
-        (0..self.code.shards() as u8).filter(move |index| self.mask >> index & 1 == 1)
-    }
-}
-
 /// An attempt to write a stripe.
 struct Attempt {
-    shards: ShardSet,
-    /// The bit mask of the shards whose stores have failed or timed out.
-    failed: Cell<u32>,
+    stripe: NewStripe,
+    /// The stores that have failed or timed out.
+    failed: Cell<StoreSet>,
 }
 
 /// Lets the next task write stripes when it is dropped.
@@ -80,35 +64,35 @@ struct Source<'a, E: Env, C: Chunks> {
 }
 
 impl<E: Env, C: Chunks> Encoder<E, C> {
-    /// Returns the shards of a new stripe whose stores are available, if they suffice to decode it.
-    pub(crate) fn available_shards(&self) -> Option<ShardSet> {
+    /// Returns the stores for a new stripe, if enough of them are available to decode it.
+    pub(crate) fn available_shards(&self) -> Option<NewStripe> {
         // The reservation of a thick volume covers only replicas.
         let code = self.code().filter(|_| !self.reservation.is_active())?;
-        let mask = self.base.segments.stripes().placeable(code) & !self.paused_shards();
-        (mask.count_ones() as usize >= code.data()).then_some(ShardSet { code, mask })
+        let stripe = self.base.segments.stripes().place(code, self.paused_stores());
+        stripe.filter(|stripe| stripe.available.len() >= code.data())
     }
 
-    /// Returns the shards with which a stripe would be written now. Replicas are safer than an undersized stripe.
-    pub(crate) fn writable_shards(&self) -> Option<ShardSet> {
-        self.available_shards().filter(|shards| shards.is_complete() || self.space.is_nearly_full())
+    /// Returns the stores to which a stripe would be written now. Replicas are safer than an undersized stripe.
+    pub(crate) fn writable_shards(&self) -> Option<NewStripe> {
+        self.available_shards().filter(|stripe| stripe.is_complete() || self.space.is_nearly_full())
     }
 
-    fn paused_shards(&self) -> u32 {
-        self.paused.get().filter(|(_, until)| self.base.env.now() < *until).map_or(0, |(mask, _)| mask)
+    fn paused_stores(&self) -> StoreSet {
+        let paused = self.paused.get().filter(|(_, until)| self.base.env.now() < *until);
+        paused.map_or(StoreSet::EMPTY, |(stores, _)| stores)
     }
 
     /// Keeps the next attempts from failing like this one.
     fn pause_after(&self, attempt: &Attempt) {
-        let ShardSet { code, mask } = attempt.shards;
-        let lost = mask & !self.base.segments.stripes().placeable(code);
-        let paused = match attempt.failed.get() & !self.base.segments.stripes().colocated() {
-            // In a pool with several indexes, any of them may get the same device next.
-            failed @ 1.. => failed & !lost,
-            _ if lost != 0 => 0,
-            _ => u32::MAX,
+        let (stripes, used) = (self.base.segments.stripes(), attempt.stripe.available);
+        let lost = used.without(stripes.available_among(used));
+        // In a pool with several stores, any of them may get the same device next.
+        let paused = match attempt.failed.get().without(stripes.colocated()) {
+            StoreSet::EMPTY if lost.is_empty() => used,
+            failed => failed.without(lost),
         };
-        if paused != 0 {
-            self.paused.set(Some((paused | self.paused_shards(), self.base.env.now().plus(PAUSE))));
+        if !paused.is_empty() {
+            self.paused.set(Some((paused.with(self.paused_stores()), self.base.env.now().plus(PAUSE))));
         }
     }
 
@@ -148,14 +132,14 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         }
         self.changed.wait_until(|| !self.is_busy.replace(true)).await;
         let _busy = Busy { is_busy: &self.is_busy, changed: &self.changed };
-        let Some(ShardSet { code, .. }) = self.writable_shards() else { return Ok(0) };
+        let Some(NewStripe { code, .. }) = self.writable_shards() else { return Ok(0) };
         self.read_failures.borrow_mut().retain(|segment, _| self.base.segments.contains(*segment));
         let mut count = 0;
         for sources in
             self.encodable(horizon, STRIPES_PER_CHECKPOINT * code.data()).await.chunks_exact(code.data())
         {
-            let Some(shards) = self.writable_shards().filter(|shards| shards.code == code) else { break };
-            let attempt = Attempt { shards, failed: Cell::new(0) };
+            let Some(stripe) = self.writable_shards().filter(|stripe| stripe.code == code) else { break };
+            let attempt = Attempt { stripe, failed: Cell::default() };
             let written = self.write_stripe(&attempt, sources).await;
             if written.is_err() {
                 self.pause_after(&attempt);
@@ -175,7 +159,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
 
     /// Writes and registers a stripe of `segments`. Returns false if one of them is unreadable or has been freed.
     async fn write_stripe(&self, attempt: &Attempt, segments: &[SegmentId]) -> Result<bool, StoreError> {
-        let code = attempt.shards.code;
+        let code = attempt.stripe.code;
         assert_eq!(segments.len(), code.data(), "a stripe has one source for each data shard");
         let source = |&segment: &SegmentId| {
             let (kind, len) = self.base.sealed_at(segment)?;
@@ -193,10 +177,9 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         let longest = sources.iter().map(|source| source.len).max().expect("a stripe has sources");
         let length = longest.next_multiple_of(self.base.segments.align_bytes());
         let number = self.base.segments.allocate_number().await?;
-        let claims = attempt
-            .shards
-            .indexes()
-            .map(|index| self.base.segments.stripes().claim(number, index, CreationNumber::ORIGINAL));
+        let claims = attempt.stripe.shards().map(|(index, store_number)| {
+            self.base.segments.stripes().claim(number, index, store_number, CreationNumber::ORIGINAL)
+        });
         let claims = claims.collect::<Option<Vec<_>>>().ok_or(StoreError::NoDevice)?;
         let is_urgent = self.space.is_low_on_space() || self.space.free_bytes() == 0;
         let chunks = self
@@ -237,11 +220,11 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         chunks: &[C::Chunk],
         length: u32,
     ) -> Result<Option<Vec<u32>>, StoreError> {
-        let code = attempt.shards.code;
+        let code = attempt.stripe.code;
         // A slow store must not hold the lane's buffers, which compaction needs.
         let pool = self.base.env.pool(PoolPlan { limits: [2 * code.shards(); CLASS_BYTES.len()] });
         let append = async |(offset, pieces): (u32, Vec<Buf>)| {
-            let written = attempt.shards.indexes().filter_map(|index| pieces.get(usize::from(index)));
+            let written = attempt.stripe.shards().filter_map(|(index, _)| pieces.get(usize::from(index)));
             let appends = chunks
                 .iter()
                 .zip(written)
@@ -329,10 +312,9 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         operations: impl Iterator<Item = impl Future<Output = Result<T, StoreError>>>,
     ) -> Result<Vec<T>, StoreError> {
         let results = join(operations.map(|operation| self.base.segments.with_timeout(operation))).await;
-        for (index, result) in attempt.shards.indexes().zip(&results) {
-            let has_failed = result.as_ref().is_err_and(StoreError::is_device_error);
-            attempt.failed.update(|failed| failed | u32::from(has_failed) << index);
-        }
+        let outcomes = attempt.stripe.available.iter().zip(&results);
+        let failed = outcomes.filter(|(_, result)| result.as_ref().is_err_and(StoreError::is_device_error));
+        attempt.failed.update(|earlier| earlier.with(failed.map(|(store_number, _)| store_number).collect()));
         results.into_iter().collect()
     }
 }

@@ -13,10 +13,9 @@ use std::rc::Rc;
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Env, Instant};
 
-use self::encode::ShardSet;
 use super::LaneError;
 use crate::chunks::Chunks;
-use crate::ids::SegmentId;
+use crate::ids::{SegmentId, StoreSet};
 use crate::lane::base::Base;
 use crate::lane::committer::Committer;
 use crate::lane::findings::Findings;
@@ -25,11 +24,11 @@ use crate::lane::reservation::SpaceReservation;
 use crate::lane::segment_reader::SegmentReader;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::log::{Conversion, Coordinator};
-use crate::stripe::{Code, Stripe};
+use crate::stripe::{Code, NewStripe, Stripe};
 
 /// The form in which a lane should store its sealed segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Layout {
+enum Form {
     /// The owner has not said yet. Nothing is encoded or converted.
     #[default]
     Unknown,
@@ -48,7 +47,7 @@ pub(crate) struct Encoder<E: Env, C: Chunks> {
     reservation: Rc<SpaceReservation<E, C>>,
     coordinator: Rc<dyn Coordinator>,
 
-    layout: Cell<Layout>,
+    form: Cell<Form>,
     /// True while a task writes stripes.
     is_busy: Cell<bool>,
     /// True if there may be segments to encode, or stripes to convert.
@@ -57,8 +56,8 @@ pub(crate) struct Encoder<E: Env, C: Chunks> {
     wants_conversion: Cell<bool>,
     /// Notified when `is_busy` is cleared or `may_have_work` is set.
     changed: WaitList,
-    /// The shards in this bit mask are not written before this time, because a store has failed.
-    paused: Cell<Option<(u32, Instant)>>,
+    /// These stores get no new stripe before this time, because a write has failed.
+    paused: Cell<Option<(StoreSet, Instant)>>,
     /// The number of times that each segment could not be read for encoding.
     read_failures: RefCell<BTreeMap<SegmentId, usize>>,
     /// The segments that have been encoded since the last checkpoint record was built.
@@ -88,7 +87,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
             segment_reader: Rc::clone(segment_reader),
             reservation: Rc::clone(reservation),
             coordinator: Rc::clone(coordinator),
-            layout: Cell::default(),
+            form: Cell::default(),
             is_busy: Cell::default(),
             may_have_work: Cell::default(),
             wants_conversion: Cell::default(),
@@ -112,15 +111,15 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
 
     /// Returns the code of new stripes, if the lane should have any.
     pub(super) fn code(&self) -> Option<Code> {
-        match self.layout.get() {
-            Layout::Encoded(code) => Some(code),
-            Layout::Unknown | Layout::Replicated => None,
+        match self.form.get() {
+            Form::Encoded(code) => Some(code),
+            Form::Unknown | Form::Replicated => None,
         }
     }
 
     /// Returns true if stripes with `code` must be converted.
     fn is_outdated(&self, code: Code) -> bool {
-        ![Layout::Unknown, Layout::Encoded(code)].contains(&self.layout.get())
+        ![Form::Unknown, Form::Encoded(code)].contains(&self.form.get())
     }
 
     fn wake(&self) {
@@ -131,7 +130,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     /// Sets the erasure code of the lane's sealed data, or `None` for replicas. See
     /// [`crate::lane::Lane::set_erasure_code`].
     pub(super) fn set_erasure_code(&self, code: Option<Code>) {
-        self.layout.set(code.map_or(Layout::Replicated, Layout::Encoded));
+        self.form.set(code.map_or(Form::Replicated, Form::Encoded));
         self.wake();
     }
 
@@ -146,7 +145,7 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         self.requests.execute(Request::Log).await?;
         self.encode_and_convert(SegmentId(self.base.segments.next_number())).await?;
         match self.has_erasure_work().await {
-            true if !self.can_reach_layout() => {
+            true if !self.can_reach_form() => {
                 Err(LaneError::Unavailable("a store for the group's shards is unavailable".into()))
             }
             true if !self.may_run(Conversion::Encode).await => Err(LaneError::Full),
@@ -184,8 +183,8 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     }
 
     /// Returns false if the lane should have stripes, but cannot write complete ones now.
-    fn can_reach_layout(&self) -> bool {
-        self.code().is_none() || self.available_shards().is_some_and(ShardSet::is_complete)
+    fn can_reach_form(&self) -> bool {
+        self.code().is_none() || self.available_shards().is_some_and(NewStripe::is_complete)
     }
 
     /// Encodes the segments below `horizon` and converts stripes, for as long as that makes progress.
@@ -196,12 +195,12 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
                 continue;
             }
             let before = self.outdated_sources().await;
-            // A wider stripe pins draining nodes, which may be the only successors of a lost home.
+            // A wider stripe has no place for all its shards, so only its conversion restores the redundancy of its data.
             let width = self.code().map_or(0, Code::shards);
             let pins_nodes =
                 self.base.segments.stripes().codes().iter().any(|(code, _)| code.shards() > width);
             if before == 0
-                || !(pins_nodes || self.can_reach_layout())
+                || !(pins_nodes || self.can_reach_form())
                 || !self.may_run(Conversion::Dissolve).await
             {
                 return Ok(());

@@ -107,7 +107,10 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             let copies = (stripe.count(Shard::is_usable) + 1).saturating_sub(stripe.record().code.data());
             let (moving, lacking): (Vec<u8>, Vec<u8>) = stripe
                 .indexes()
-                .filter(|index| !stripes.is_placed(stripe, *index) && stripes.is_rebuildable(stripe, *index))
+                .filter(|index| {
+                    !stripes.is_in_place(stripe, *index, Shard::is_usable)
+                        && stripes.target_of(stripe, *index).is_some()
+                })
                 .partition(|index| stripe.shard(*index).is_some_and(|shard| shard.is_usable()));
             let ranked = (copies..).zip(lacking).chain(moving.into_iter().map(|index| (REPLICAS_MAX, index)));
             shards.extend(ranked.map(|(rank, index)| (rank, (Rc::clone(stripe), index))));
@@ -117,7 +120,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         shards
     }
 
-    /// Writes a shard that is missing, corrupt, on a draining store or on a leaving device. Returns true if it has done so.
+    /// Writes a shard that is missing, corrupt, on a leaving store or on a leaving device. Returns true if it has done so.
     pub(crate) async fn rebuild_shard(
         &self,
         shard: &ShardRef<C::Chunk>,
@@ -125,7 +128,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
     ) -> Result<bool, LaneError> {
         let segments = &self.base.segments;
         let (stripes, (stripe, index)) = (segments.stripes(), shard);
-        let is_due = || !stripe.sources().is_empty() && stripes.is_rebuildable(stripe, *index);
+        let target = || stripes.target_of(stripe, *index).filter(|_| !stripe.sources().is_empty());
+        let is_due = || target().is_some();
         stripes.locate(stripe);
         if !is_due() {
             return Ok(false);
@@ -139,10 +143,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         let Some((bytes, is_intact)) = bytes else { return Ok(false) };
         let number = stripe.record().number;
         let claim =
-            self.base.new_creation(number).and_then(|creation| stripes.claim(number, *index, creation));
-        let Some(claim) = claim.filter(|_| is_due()) else {
-            return Ok(false);
-        };
+            |store_number| stripes.claim(number, *index, store_number, self.base.new_creation(number)?);
+        let Some(claim) = target().and_then(claim) else { return Ok(false) };
         self.base.check()?;
         let written = async {
             let chunk = segments.with_timeout(claim.create(self.base.epoch, false)).await?;
@@ -192,7 +194,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         self.findings.count_unrepaired();
         let is_complete = || !segments.stripes().may_regain_shard(stripe) && self.base.check().is_ok();
         is_complete().then_some(())?;
-        if segments.stripes().is_at_home(stripe, *index, Shard::may_stay) {
+        if segments.stripes().is_in_place(stripe, *index, Shard::may_stay) {
             self.give_up(stripe, stripe.shard(*index)?.id);
             return None;
         }
@@ -226,7 +228,7 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
 
     fn give_up(&self, stripe: &Stripe<C::Chunk>, id: ChunkId) {
         stripe.set_beyond_repair(id);
-        self.findings.record_corrupt_shard(id.segment, id.ordinal);
+        self.findings.record_corrupt_shard(id.segment, id.shard_index());
     }
 
     /// Returns the verified contents of a shard, decoded from the others if necessary.
@@ -347,22 +349,5 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             yield_now().await;
         }
         Ok(checksum.value())
-    }
-
-    /// Verifies that the lane does not depend on the draining stores of the shards in the bit mask `indexes`.
-    /// See [`crate::lane::Lane::verify_shard_release`].
-    pub(crate) async fn verify_shard_release(&self, indexes: u32) -> Result<(), LaneError> {
-        self.refresh_stores(true).await;
-        self.base.check()?;
-        let stripes = self.base.segments.stripes();
-        let is_unplaced =
-            |stripe: &Stripe<_>, index: u8| indexes >> index & 1 == 1 && !stripes.is_placed(stripe, index);
-        let left = stripes.select(|stripe| stripe.indexes().find(|index| is_unplaced(stripe, *index))).await;
-
-        match left.into_iter().min() {
-            // The committed checkpoint may still list the chunks that the copies have replaced.
-            None => self.requests.commit_copies().await,
-            Some(index) => Err(LaneError::Unavailable(format!("shard {index} is not complete yet"))),
-        }
     }
 }

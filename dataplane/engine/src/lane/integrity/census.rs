@@ -32,8 +32,9 @@ pub(crate) struct Summary {
     pub rebuild_bytes: u64,
     pub moving_bytes: u64,
     pub rebuildable_segments: u64,
-    /// See [`crate::lane::Lane::copyset_segments`].
+    /// See [`crate::lane::Lane::copyset_counts`].
     pub copyset_segments: Vec<u64>,
+    pub copyset_stripes: Vec<u64>,
     /// True if a segment lacks replicas although compaction has emptied it.
     pub has_degraded_victim: bool,
     /// True if a replicated segment has no replica.
@@ -55,8 +56,8 @@ impl Summary {
         self.rebuild_bytes += other.rebuild_bytes;
         self.moving_bytes += other.moving_bytes;
         self.rebuildable_segments += other.rebuildable_segments;
-        self.copyset_segments.resize(self.copyset_segments.len().max(other.copyset_segments.len()), 0);
-        self.copyset_segments.iter_mut().zip(&other.copyset_segments).for_each(|(sum, count)| *sum += count);
+        add_counts(&mut self.copyset_segments, &other.copyset_segments);
+        add_counts(&mut self.copyset_stripes, &other.copyset_stripes);
         self.has_degraded_victim |= other.has_degraded_victim;
         self.has_unstored_segment |= other.has_unstored_segment;
         self.lost_segments += other.lost_segments;
@@ -66,6 +67,11 @@ impl Summary {
         self.garbage.shard_bytes += other.garbage.shard_bytes;
         self.garbage.stripe_bytes += other.garbage.stripe_bytes;
     }
+}
+
+fn add_counts(sums: &mut Vec<u64>, counts: &[u64]) {
+    sums.resize(sums.len().max(counts.len()), 0);
+    sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
 }
 
 /// Summarizes a lane's segments and stripes.
@@ -186,7 +192,7 @@ impl<E: Env, C: Chunks> Census<E, C> {
             stored.extend(segment.has_chunks().then_some(id));
             count += 1;
         }
-        summary.shards = segments.stripes().status(&stripes);
+        (summary.shards, summary.copyset_stripes) = segments.stripes().status(&stripes);
         summary.garbage = self.victims.garbage_in(&stored, &stripes);
         for id in &stored {
             match segments.availability(*id) {

@@ -64,9 +64,9 @@ pub struct ReplicationStatus {
     /// The state of the stripes. It is included in `replicas_min`, in the counts of degraded and rebuildable
     /// segments, and in the bytes that are degraded, to rebuild and moving.
     pub shards: ShardStatus,
-    /// The space that the shards with one index need after compaction, in bytes.
+    /// The space that one shard of each stripe needs after compaction, in bytes.
     pub shard_bytes: u64,
-    /// The space that compaction can free of the shards with one index, in bytes.
+    /// The space that compaction can free of one shard of each stripe, in bytes.
     pub reclaimable_shard_bytes: u64,
 }
 
@@ -101,7 +101,14 @@ impl<E: Env, C: Chunks> Health<E, C> {
 
     /// Adds the state of the stripes to `status`, which has that of the replicas.
     fn add_shard_status(&self, status: &mut ReplicationStatus, summary: &Summary) {
-        let shards = ShardStatus { outdated_stripes: self.encoder.outdated_stripes(), ..summary.shards };
+        // Until a postponed switch, a recovery from the disks may choose a checkpoint of the previous owner that lists more.
+        let vacated = if self.base.may_sweep() {
+            self.base.segments.stripes().vacated_stores()
+        } else {
+            StoreSet::EMPTY
+        };
+        let shards =
+            ShardStatus { outdated_stripes: self.encoder.outdated_stripes(), vacated, ..summary.shards };
         status.degraded_segments += shards.degraded_stripes;
         status.degraded_bytes += shards.degraded_bytes;
         status.rebuild_bytes += shards.rebuild_bytes;

@@ -34,7 +34,7 @@ use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::state::segment_table::{Segment, Table};
 use crate::segment::Availability;
 use crate::slices::pace;
-use crate::stripe::ShardRef;
+use crate::stripe::{ShardRef, Stripes};
 
 /// The bounds on the number of copies between two checkpoints. Until the checkpoint, a copy takes a slot beside the chunk
 /// that it replaces, so a batch also has at most one copy for every [`SLOTS_PER_BATCHED_COPY`] slots of a store.
@@ -59,11 +59,13 @@ impl<K: Chunk> Work<K> {
     }
 
     /// Returns a bit that identifies the store to which the chunk goes.
-    fn store_bit(&self) -> u128 {
+    fn store_bit<C: Chunks<Chunk = K>>(&self, stripes: &Stripes<C>) -> u128 {
         match self {
             Self::Surplus { .. } => 0,
             Self::Replica(replica) => 1 << replica.store_number,
-            Self::Shard((_, index)) => 1 << (STORES_MAX + usize::from(*index)),
+            Self::Shard((stripe, index)) => {
+                stripes.target_of(stripe, *index).map_or(0, |target| 1 << (STORES_MAX + usize::from(target)))
+            }
         }
     }
 }
@@ -156,7 +158,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             let mut result: Result<(), LaneError> = Ok(());
             while let Some(work) = next(stream).await {
                 streams_changed.notify();
-                let is_full = || full.get() & work.store_bit() != 0;
+                let store_bit = work.store_bit(segments.stripes());
+                let is_full = || full.get() & store_bit != 0;
                 // The slots that are reserved for the lane do not count as free.
                 let may_wait = !self.reservation.is_active();
                 if let (Work::Replica(replica), false) = (&work, is_full())
@@ -181,7 +184,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
                 // Continue after an error: the remaining replicas may go to other devices.
                 match copied {
                     Ok(_) => {}
-                    Err(LaneError::Full) => full.set(full.get() | work.store_bit()),
+                    Err(LaneError::Full) => full.set(full.get() | store_bit),
                     Err(error) => result = result.and(Err(error)),
                 }
                 (progress.borrow_mut())(done.get(), total.get());
@@ -257,14 +260,16 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     pub(super) fn awaits_commit_to_vacate(&self) -> bool {
         let segments = &self.base.segments;
         let unneeded = segments.all().without(segments.regular()).without(segments.needed_stores());
-        segments.vacated_stores() != unneeded && !segments.lacks_stores()
+        let stripes = segments.stripes();
+        (segments.vacated_stores() != unneeded || stripes.vacated_stores() != stripes.unneeded_stores())
+            && !segments.lacks_stores()
     }
 
     /// Returns true if the lane lacks its second replica, and will continue without it once an operation waits.
     pub(super) fn preserves_absent_replica(&self) -> bool {
         self.base.segments.lacks_stores()
             && self.base.segments.min_replicas() > 1
-            && self.base.log().permits_one_replica()
+            && self.base.segments.permits_one_replica()
     }
 
     /// Returns true if a rebuild has nowhere to copy to, and its checkpoints would make the absent replica stale.

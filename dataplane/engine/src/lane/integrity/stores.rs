@@ -122,25 +122,35 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
                 && log.has_better_stores()
                 && copyset.without(log.store_set()).and(segments.placeable(log.store_set())).is_empty()
         };
+        // The log also adopts a layout by itself, when it has got a spare.
+        let mut applied_version = segments.layout().version;
         loop {
+            if applied_version != segments.layout().version {
+                applied_version = segments.layout().version;
+                log.notice_minimum();
+            }
             for store_number in segments.all().without(watched).iter() {
                 let this = Rc::clone(self);
                 self.base.env.spawn(async move { this.watch_store(store_number).await });
             }
             watched = watched.with(segments.all());
-            let has_work = || !watched.includes(segments.all()) || log.has_outdated_layout() || must_move();
+            let is_applied =
+                || applied_version == segments.layout().version && watched.includes(segments.all());
+            let has_work = || !is_applied() || log.has_outdated_layout() || must_move();
             if !self.base.unless_stopped(segments.wait_until(has_work)).await {
                 return;
             }
             if log.has_outdated_layout() && !self.base.unless_stopped(self.adopt_layout()).await {
                 return;
             }
+            if !is_applied() {
+                continue;
+            }
             if must_move() {
                 log.add_replicas().await;
             }
             // The coordinator may not answer, and the better stores may fail again and again.
-            if watched.includes(segments.all()) && !self.base.unless_stopped(self.base.sleep(interval)).await
-            {
+            if !self.base.unless_stopped(self.base.sleep(interval)).await {
                 return;
             }
         }

@@ -46,7 +46,6 @@ use crate::layout::Layout;
 use crate::log::recover::RecoverError;
 use crate::log::{Coordinator, Doubt, Inventory, LocalCoordinator, Log, LogError};
 use crate::segment::{Connect, ReplicaError, Segments};
-use crate::stripe::ShardStore;
 use crate::timeout::pause_tolerant_sleep;
 
 /// Segments that a new lane takes: the log, the log's preallocated segment, map pages and checkpoints.
@@ -60,10 +59,10 @@ const TAKEOVERS_MAX: u32 = 3;
 pub struct Stores<C> {
     /// The layout with which the lane begins.
     pub layout: Layout,
-    /// One store for each record of `layout`.
+    /// One store for each of its records for replicas.
     pub replicas: Vec<C>,
-    /// The stores for shards. A lane that has any must have at least 2 replicas.
-    pub shards: Vec<ShardStore<C>>,
+    /// One store for each of its records for shards. They must list the chunks of [`LaneId::shards`].
+    pub shards: Vec<C>,
     /// The way to the stores of later layouts. Without it, the lane retains `layout`.
     pub connect: Option<Connect<C>>,
 }
@@ -148,7 +147,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
-        let (segments, _) = take_over(&env, &stores.into(), id, &coordinator, &config).await?;
+        let (segments, _) = take_over(&env, &stores.into(), id, &coordinator, &config, false).await?;
         let is_stored = !segments.list(|_, stat| stat.id.kind == SegmentKind::Checkpoint).await.is_empty();
         if is_stored || committed_checkpoint(&*coordinator, id).is_some() {
             return Err(LaneError::InUse("the group already has data".into()));
@@ -164,7 +163,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ) -> Result<Self, LaneError> {
         let epoch = segments.epoch();
         if segments.redundancy(segments.writable()) < segments.min_replicas() {
-            // The takeover has found no spare, and the coordinator permits a first run on one replica.
+            // The takeover has found no spare, and the layout permits a first run on one replica.
             segments.follow_log(segments.placeable(StoreSet::EMPTY));
         }
         let base = Base::new(env.clone(), config, segments.clone(), LaneState::new(config.shape));
@@ -268,10 +267,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         // An ordinary startup finds no chunk, and then needs neither an epoch nor a fence.
         if committed_checkpoint(&*coordinator, id).is_none() && coordinator.doubt(id).is_none() {
             let listings = join(stores.replicas.iter().map(|store| store.refresh_listing(id.key)));
-            with_deadline(pause_tolerant_sleep(env.clone(), config.log.fence_timeout), listings).await;
+            let log = if stores.replicas.iter().all(C::is_local) {
+                config.log
+            } else {
+                config.log.with_remote_store()
+            };
+            with_deadline(pause_tolerant_sleep(env.clone(), log.fence_timeout), listings).await;
             let has_chunks =
-                |store: &C| [id, id.shards()].iter().any(|it| !store.list_after(*it, None, 1).is_empty());
-            if !stores.replicas.iter().any(has_chunks) {
+                |stores: &[C], id| stores.iter().any(|it| !it.list_after(id, None, 1).is_empty());
+            if !has_chunks(&stores.replicas, id) && !has_chunks(&stores.shards, id.shards()) {
                 return Ok(None);
             }
         }
@@ -290,19 +294,18 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if_unwritten: IfUnwritten,
     ) -> Result<Option<(Self, Recovery)>, LaneError> {
         let mut fencing = config;
-        let mut attempts = 0;
+        let (mut attempts, mut is_patient) = (0, false);
         loop {
             attempts += 1;
             let doubt = coordinator.doubt(id);
-            if doubt.is_some() {
-                // A store that is merely slow may be the only one with the latest writes.
-                fencing.log.fence_timeout = config.log.fence_timeout.max(config.log.response_timeout);
-            }
+            // A store that is merely slow may be the only one with the latest writes.
+            is_patient |= doubt.is_some();
             if matches!(doubt, Some(Doubt::Salvaged(_))) {
                 // A salvage may go back to any earlier checkpoint.
                 fencing.recent_segments = u64::MAX;
             }
-            let (segments, listings) = take_over(&env, &stores, id, &coordinator, &fencing).await?;
+            let (segments, listings) =
+                take_over(&env, &stores, id, &coordinator, &fencing, is_patient).await?;
             let accepted = match coordinator.doubt(id) {
                 // The owner's copy of the control state is current only since it has obtained its epoch.
                 current if current != doubt => continue,
@@ -317,14 +320,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             let fenced =
                 Fenced { env: env.clone(), segments, coordinator: Rc::clone(&coordinator), config, doubt };
             let opened = Self::open_or_create_on(fenced, if_unwritten).await;
-            let is_patient = fencing.log.fence_timeout >= config.log.response_timeout;
             match opened {
                 Err(error) if attempts >= TAKEOVERS_MAX => return Err(error),
                 // The lane needs a store that may only be slow.
                 Err(LaneError::Unavailable(_) | LaneError::Incomplete(_))
                     if listings.has_timed_out && !is_patient =>
                 {
-                    fencing.log.fence_timeout = config.log.response_timeout;
+                    is_patient = true;
                 }
                 Err(
                     LaneError::Store(error) | LaneError::Log(LogError::Failed(ReplicaError { error, .. })),

@@ -27,7 +27,8 @@ pub(super) const EPOCH_END: u64 = 1 << 31;
 /// Maximum number of epochs that one takeover obtains. Each store may reveal a higher fence.
 const EPOCHS_MAX: usize = crate::ids::REPLICAS_MAX + 2;
 
-/// Obtains an epoch, fences the stores, and then lists their recent chunks.
+/// Obtains an epoch, fences the stores, and then lists their recent chunks. With `is_patient`, a store that lags behind the
+/// others gets as much time as one that the lane cannot do without.
 ///
 /// A coordinator that was recovered, or that of an offline tool, may issue an epoch that has been used before. If its
 /// records are in doubt, or all stores are on this node, that writer is a predecessor, and the takeover is repeated
@@ -38,6 +39,7 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
     lane: LaneId,
     coordinator: &Rc<dyn Coordinator>,
     config: &LaneConfig,
+    is_patient: bool,
 ) -> Result<(Segments<C>, Listings), LaneError> {
     let cipher =
         coordinator.data_key(lane).and_then(|key| LaneCipher::of(env, lane, key)).map_err(LaneError::Key)?;
@@ -60,7 +62,11 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
             (segments.is_local() || coordinator.doubt(lane).is_some())
                 && coordinator.newest_epoch(lane) <= Some(epoch)
         };
-        match fence_and_list(env, &segments, &**coordinator, config).await {
+        let mut config = *segments.by_locality(*config, config.with_remote_store());
+        if is_patient {
+            config.log.fence_timeout = config.log.fence_timeout.max(config.log.response_timeout);
+        }
+        match fence_and_list(env, &segments, &**coordinator, &config).await {
             Err(LaneError::Store(StoreError::Fenced { fence })) if fence >= EPOCH_END => {
                 return Err(LaneError::Corrupt(format!("a device has the out-of-range epoch {fence}")));
             }
@@ -87,6 +93,7 @@ fn segments_of<E: Env, C: Chunks>(
         true => SecretGenerator::predictable(lane.key),
         false => SecretGenerator::random(env),
     };
+    let pool_env = env.clone();
     let segments = Segments::with_shards(
         lane,
         (stores.layout, stores.replicas),
@@ -94,23 +101,14 @@ fn segments_of<E: Env, C: Chunks>(
         fencing,
         secrets,
         cipher,
-        |plan| env.pool(plan),
+        move |plan| pool_env.pool(plan),
     );
     stores.connect.into_iter().for_each(|connect| segments.set_connector(connect));
     if config.planted.unseeded_checksums() {
         segments.adopt_checksum_seed(ChecksumSeed(0));
     }
     segments.set_slice_items(config.slice_items);
-    segments.set_min_replicas(config.log.min_replicas);
-    if let Some(time) = config.log.lag_timeout {
-        segments.set_lag_timeout(env.clone(), time, config.log.needed_store_timeout);
-    }
-    if let Some(time) = config.log.last_store_timeout {
-        let env = env.clone();
-        segments.set_last_store_timeout(move || pause_tolerant_sleep(env.clone(), time));
-    }
-    let (env, time) = (env.clone(), config.log.response_timeout);
-    segments.set_timeout(move |divisor| pause_tolerant_sleep(env.clone(), time / divisor));
+    segments.set_timeouts(env.clone(), config.log);
     segments
 }
 
@@ -143,7 +141,7 @@ async fn fence_and_list<E: Env, C: Chunks>(
 }
 
 /// Fences and lists the stores, and asks for a spare if those that respond do not suffice. Fails if there is none, unless
-/// the coordinator permits one replica.
+/// the layout permits one replica.
 async fn fence_enough<E: Env, C: Chunks>(
     env: &E,
     segments: &Segments<C>,
@@ -151,7 +149,8 @@ async fn fence_enough<E: Env, C: Chunks>(
     config: &LaneConfig,
 ) -> Result<Listings, LaneError> {
     let (log, needed) = (&config.log, segments.min_replicas());
-    let (mut needed_store_timeout, mut waited) = (log.needed_store_timeout, Duration::ZERO);
+    let (mut needed_store_timeout, mut waited) =
+        (log.needed_store_timeout.filter(|_| needed > 1), Duration::ZERO);
     loop {
         let timeout = needed_store_timeout.unwrap_or(log.response_timeout).max(log.fence_timeout);
         let [lag, deadline] =
@@ -185,7 +184,7 @@ async fn fence_enough<E: Env, C: Chunks>(
                 }
                 continue;
             }
-            Some(SpareAnswer::Unavailable) if coordinator.permits_one_replica(segments.lane()) => {
+            Some(SpareAnswer::Unavailable) if segments.permits_one_replica() => {
                 return Ok(listings);
             }
             Some(SpareAnswer::Later) if waited < log.response_timeout => {

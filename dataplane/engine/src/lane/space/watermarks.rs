@@ -106,7 +106,7 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     /// Returns true if optional writes leave all stores above the low watermark. The high one would not do: garbage
     /// keeps an aged store below it, however little data is live.
     pub(crate) fn has_spare_slots(&self) -> bool {
-        let mut infos = self.base.segments.infos().chain(self.base.segments.stripes().infos());
+        let mut infos = self.base.segments.infos().chain(self.base.segments.stripes().infos_for_new());
         infos.all(|info| self.can_spare_slots(&info))
     }
 

@@ -136,7 +136,7 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
         let id = location.id;
         for (device, change) in [(location.pending_device.replace(device), -1), (device, 1)] {
             if let Some(device) = device {
-                self.pending.entry(device).or_default().add(id.lane, id.store_number(), change);
+                self.pending.entry(device).or_default().add(id.lane, id.ordinal, change);
             }
         }
     }
@@ -203,7 +203,7 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
     }
 
     fn count(&mut self, location: &ChunkLocation<E, D>, change: i32) {
-        let (lane, index) = (location.id.lane, location.id.store_number());
+        let (lane, index) = (location.id.lane, location.id.ordinal);
         if !location.is_orphan() {
             self.counts.add(lane, index, change);
         }

@@ -6,6 +6,7 @@
 //!
 //! The open segments of a log never have different replicas on one device: see `placement.rs`.
 
+use std::cell::Cell;
 use std::future::{Future, ready};
 use std::rc::Rc;
 
@@ -26,14 +27,14 @@ pub struct ReplicaStore<E, D> {
     pool: Pool<E, D>,
     store_number: u8,
     /// All ordinals of the lane in this pool.
-    ordinals: Ordinals,
+    ordinals: Rc<Cell<Ordinals>>,
     /// The lane's chunk size in bytes, or `None` if it has the geometry of the pool's devices.
     chunk_bytes: Option<u32>,
 }
 
 impl<E, D> Clone for ReplicaStore<E, D> {
     fn clone(&self) -> Self {
-        Self { pool: self.pool.clone(), ..*self }
+        Self { pool: self.pool.clone(), ordinals: Rc::clone(&self.ordinals), ..*self }
     }
 }
 
@@ -86,7 +87,7 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
     /// `chunk_bytes` and [`LANE_ALIGN_BYTES`](crate::chunks::LANE_ALIGN_BYTES), or else the geometry of the devices.
     #[must_use]
     pub fn new(pool: &Pool<E, D>, store_number: u8, ordinals: Ordinals, chunk_bytes: Option<u32>) -> Self {
-        Self { pool: pool.clone(), store_number, ordinals, chunk_bytes }
+        Self { pool: pool.clone(), store_number, ordinals: Rc::new(Cell::new(ordinals)), chunk_bytes }
     }
 
     /// Returns the stores of a lane that has all its `replicas` in `pool`, and the geometry of the devices.
@@ -110,13 +111,13 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
         let mut hint = PlacementHint { is_urgent: reserve != Reserve::None, ..PlacementHint::default() };
         if epoch >= self.pool.fence_of(id.lane.key) {
-            self.pool.inner.ordinals.borrow_mut().insert(id.lane, self.ordinals);
+            self.pool.inner.ordinals.borrow_mut().insert(id.lane, self.ordinals.get());
         }
-        if self.ordinals.replicas() > 1 {
+        if self.ordinals.get().replicas() > 1 {
             // Prefer one replica fewer to a replica on an unresponsive device.
             hint.avoid = self.pool.inner.unresponsive_devices();
             let is_new_log = id.kind == SegmentKind::Log && id.creation == CreationNumber::ORIGINAL;
-            hint.log = is_new_log.then_some((epoch, StoreSet(self.ordinals.active)));
+            hint.log = is_new_log.then_some((epoch, StoreSet(self.ordinals.get().active)));
         }
         self.pool.begin_create(id, epoch, secret, reserve, hint)
     }
@@ -133,7 +134,7 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
 
     /// Returns true if `id` has this store's number.
     fn is_own(&self, id: ChunkId) -> bool {
-        id.store_number() == self.store_number
+        id.ordinal == self.store_number
     }
 }
 
@@ -141,13 +142,17 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     type Chunk = PoolChunk<E, D>;
 
     fn info(&self) -> StoreInfo {
-        let info = self.pool.info_for(self.ordinals.replicas());
+        let info = self.pool.info_for(self.ordinals.get().replicas());
         self.chunk_bytes.map_or(info, |chunk_bytes| info.for_lane(chunk_bytes))
     }
 
     fn can_hold(&self, existing: u64) -> bool {
-        self.ordinals.has_device(self.pool.writable_devices(), existing)
+        self.ordinals.get().has_device(self.pool.writable_devices(), existing)
             && self.chunk_bytes.is_none_or(|bytes| self.pool.info().suits(bytes))
+    }
+
+    fn set_ordinals(&self, ordinals: &[Ordinals]) {
+        self.ordinals.set(ordinals[0]);
     }
 
     fn reserve_space(
@@ -156,10 +161,10 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        self.pool.inner.ordinals.borrow_mut().insert(lane, self.ordinals);
+        self.pool.inner.ordinals.borrow_mut().insert(lane, self.ordinals.get());
         self.pool.reserve_space(
             lane,
-            Reservation { replicas: self.ordinals.replicas() as u8, ..reservation },
+            Reservation { replicas: self.ordinals.get().replicas() as u8, ..reservation },
             force,
         )
     }
@@ -236,7 +241,7 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let spare = self.ordinals.held().count_ones().saturating_sub(1) as usize;
+        let spare = self.ordinals.get().held().count_ones().saturating_sub(1) as usize;
         self.pool.inner.detacher.run(Rc::clone(&self.pool.inner).fence(key, epoch, spare))
     }
 

@@ -146,7 +146,7 @@ impl Fixture {
     fn oldest_shard(&self, index: u8) -> (usize, u64, Vec<u8>) {
         let placement = self.placement();
         let oldest = placement.iter().flatten().map(|id| id.segment).min().unwrap();
-        let is_wanted = |id: &ChunkId| id.segment == oldest && id.ordinal == index;
+        let is_wanted = |id: &ChunkId| id.segment == oldest && id.shard_index() == index;
         let at = placement.iter().position(|ids| ids.iter().any(is_wanted)).unwrap();
         let chunks = cold_start::sealed(&self.world.control.image(self.world.disks[at]));
         let chunk =
@@ -254,7 +254,7 @@ fn a_read_waits_for_a_slow_shard_if_the_parity_is_corrupt() {
         fixture.settle().await;
         fixture.corrupt(2).await;
         let placement = fixture.placement();
-        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.ordinal)).unwrap();
+        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.shard_index())).unwrap();
         let slow = &fixture.world.disk_states[placement.iter().position(|ids| ids.contains(first)).unwrap()];
         slow.hangs.set(true);
         let resume = async {
@@ -355,17 +355,15 @@ fn a_rebuild_copies_around_a_sector_that_no_shard_can_replace() {
         let errors = fixture.read_errors().await.len();
         assert!((1..=2).contains(&errors), "{errors}");
         fixture.pool.set_inventory_source(|| Some(Inventory::Partial));
-        fixture.lane.verify_shard_release(1).await.unwrap_err();
         fixture.lane.rebuild(|_, _| {}).await.unwrap();
         assert_eq!(fixture.shards().degraded_stripes, 1, "the absent disk may return");
 
         fixture.pool.set_inventory_source(|| Some(Inventory::Complete));
-        fixture.lane.verify_shard_release(1).await.unwrap_err();
         for _ in 0..2 {
             fixture.lane.rebuild(|_, _| {}).await.unwrap();
         }
         let shards = fixture.shards();
-        assert_eq!((shards.degraded_stripes, shards.unplaced, shards.rebuildable_shards), (0, 0, 0));
+        assert_eq!((shards.degraded_stripes, shards.rebuild_bytes, shards.rebuildable_shards), (0, 0, 0));
         assert!(!fixture.lane.report().scrub.corruptions.is_empty());
         fixture.restart(&[lost, damaged]).await.unwrap();
         assert_eq!(fixture.read_errors().await.len(), errors);
@@ -468,7 +466,7 @@ fn a_conversion_resumes_when_the_intact_shard_returns() {
         fixture.settle().await;
         fixture.corrupt(2).await;
         let placement = fixture.placement();
-        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.ordinal)).unwrap();
+        let first = placement.iter().flatten().min_by_key(|id| (id.segment, id.shard_index())).unwrap();
         let absent = placement.iter().position(|ids| ids.contains(first)).unwrap();
         fixture.restart(&[absent]).await.unwrap();
         fixture.world.code.set(None);
@@ -477,8 +475,7 @@ fn a_conversion_resumes_when_the_intact_shard_returns() {
         assert_eq!(fixture.shards().outdated_stripes, 1);
 
         fixture.world.rejoin(&fixture.pool, absent).await;
-        // This locates the shard without repairing the parity, for which a lane across nodes would have no home.
-        fixture.lane.verify_shard_release(0).await.unwrap();
+        fixture.lane.refresh_replicas().await;
         fixture.settle().await;
         assert_eq!(fixture.shards().stripes, 0);
         assert_eq!(fixture.read_errors().await, []);
@@ -534,7 +531,7 @@ fn stripes_omit_shards_only_when_replicas_do_not_fit() {
 fn idle_lane_deletes_the_shard_of_a_late_create() {
     run(3, &[code(2, 1)], 64, |fixture| async move {
         fixture.settle().await;
-        let late = ChunkId::shard(LANE.shards(), SegmentId(1 << 20), 0, CreationNumber::ORIGINAL);
+        let late = ChunkId::shard(LANE.shards(), SegmentId(1 << 20), 0, 0, CreationNumber::ORIGINAL);
         let store = &fixture.pool;
         store.create(late, fixture.lane.epoch(), SegmentSecret::NONE).await.unwrap();
         for _ in 0..3 {

@@ -820,7 +820,8 @@ fn stripe_of_a_segment() {
     let (number, code) = (SegmentId(91), Code::new(2, 1).unwrap());
     let stripe = StripeRecord { number, code, length: 92, checksums: vec![93, 94, 95] }.into();
     let mut record = checkpoint();
-    record.segments[1].stripe = Some(StripeSource { stripe, index: 1, secret: SECRET });
+    record.segments[1].stripe =
+        Some(StripeSource { stripe, index: 1, secret: SECRET, stores: vec![7, 0, 63] });
     record.segments[1].sealed = Some(90);
     let values = read("checkpoint", &record.encode(SECRET));
     let source = &values.list("segments")[1];
@@ -835,6 +836,9 @@ fn stripe_of_a_segment() {
         ("data checksums 0 value", 93),
         ("data checksums 1 value", 94),
         ("parity checksums 0 value", 95),
+        ("data stores 0 value", 7),
+        ("data stores 1 value", 0),
+        ("parity stores 0 value", 63),
     ];
     assert_fields(&source.list("stripe")[0], &expected);
 }

@@ -210,10 +210,10 @@ pub fn check_stripes(world: &World, lane: &SimLane) -> Result<(), String> {
         }
     }
     for (number, shards) in &mut stripes {
-        shards.sort_by_key(|shard| shard.id.ordinal);
+        shards.sort_by_key(|shard| shard.id.shard_index());
         let bytes: Vec<_> = shards.iter().map(|shard| &shard.bytes[..]).collect();
         if !world.codes.iter().any(|code| is_valid_stripe(*code, &bytes)) {
-            let ids: Vec<_> = shards.iter().map(|shard| shard.id.ordinal).collect();
+            let ids: Vec<_> = shards.iter().map(|shard| shard.id.shard_index()).collect();
             return Err(format!("stripe {} with shards {ids:?} is incomplete or has wrong parity", number.0));
         }
     }

@@ -15,7 +15,7 @@ use ashlar_engine::map::Shape;
 use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer};
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::store::{ChunkStore, Driver, FormatOptions, OpenError, StoreMessage, reserve_slots};
-use ashlar_engine::stripe::{Code, SHARDS_MAX, ShardStore};
+use ashlar_engine::stripe::Code;
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, SimEnv};
@@ -371,16 +371,16 @@ impl World {
         if self.reactor == 0 || lane == LANE { stores.to_vec() } else { self.register_remote(lane).await }
     }
 
-    /// Adds the store for the shards of `lane` to its `replicas`, if it may have any.
+    /// Adds the stores for the shards of `lane` to its `replicas`, if it may have any.
     async fn with_shards(&self, replicas: Vec<Store>, lane: LaneId) -> Stores<Store> {
-        let indexes = Ordinals::first(SHARDS_MAX);
+        let Some(count) = self.codes.iter().map(|code| code.shards()).max() else { return replicas.into() };
         let pool = match &replicas[0] {
-            _ if self.codes.is_empty() => return replicas.into(),
             AnyStore::Local(store) => AnyPool::Local(store.pool().clone()),
             _ => self.remote(),
         };
-        let store = pool.store(lane.shards(), 0, indexes, None).await;
-        Stores { shards: vec![ShardStore { store, indexes, has_replica: true }], ..replicas.into() }
+        let (shards, stores) = (stores_in(&pool, lane.shards(), count).await, Stores::from(replicas));
+        let node = stores.layout.stores[0].nodes[0];
+        Stores { layout: stores.layout.with_shards_on(vec![node; count]), shards, ..stores }
     }
 
     /// Formats all disks and returns the stores of [`LANE`].

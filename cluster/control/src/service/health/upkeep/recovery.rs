@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ashlar_api::Finding;
 use ashlar_api::codes::protection;
-use ashlar_state::{NodeId, State};
+use ashlar_state::{Layout, NodeId, State};
 
 use crate::service::health::listing;
 
@@ -66,15 +66,19 @@ fn data_at_risk(state: &State, awaited: &AwaitedDevices<'_>) -> Vec<String> {
     let mut reduced = Vec::new();
     for (name, group) in state.catalog().groups().iter().filter(|(_, group)| group.has_lanes()) {
         // A node that is only in other copysets has none of the data of a copyset.
-        let absent_nodes = |copyset: u64| {
-            let others = group.layout.mask_of(|it| it.role == ashlar_state::StoreRole::Regular) & !copyset;
-            let shares_data =
-                |node| group.layout.stores_on(node) & !others != 0 || group.shard_index(node).is_some();
-            group.nodes().filter(|node| awaited.contains_key(node) && shares_data(*node)).count()
+        let absent_nodes = |layout: &Layout, copyset: u64| {
+            let others = layout.mask_of(|it| it.role == ashlar_state::StoreRole::Regular) & !copyset;
+            layout
+                .nodes()
+                .filter(|node| awaited.contains_key(node) && layout.stores_on(*node) & !others != 0)
+                .count()
         };
-        let absent_domains = match group.spans_nodes() {
-            true => group.layout.copyset_masks().map(absent_nodes).max().unwrap_or(0),
-            false => awaited.get(&group.owner).map_or(0, Vec::len),
+        // A layout without copysets still has the stripes of a former erasure code.
+        let most_absent =
+            |layout: &Layout| layout.copyset_masks().chain([0]).map(|it| absent_nodes(layout, it)).max();
+        let absent_domains = match group.is_only_on(group.owner) {
+            false => group.layouts().into_iter().filter_map(most_absent).max().unwrap_or(0),
+            true => awaited.get(&group.owner).map_or(0, Vec::len),
         };
         if absent_domains > usize::from(group.policy.tolerated_failures()) {
             lost.push(name);

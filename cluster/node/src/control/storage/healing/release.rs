@@ -1,7 +1,6 @@
-//! Reports the stores that the lanes have vacated, and proposes the release of the draining nodes of shards.
+//! Reports the stores that the lanes have vacated.
 //!
 //! A lane's statement that it has vacated a store is final for as long as that store keeps leaving, so the group stays open.
-//! The status of shards only suggests that an index is complete. The intent verifies it (`control/groups/handover.rs`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +8,7 @@ use std::time::Duration;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::{Env, Instant};
-use ashlar_state::{Action, Group, GroupId, NodeReport, Store, store_mask};
+use ashlar_state::{Action, Group, GroupId, NodeReport, Store, StoreKind, store_mask};
 
 use super::{Singleton, Survey};
 use crate::control::disks::Backoff;
@@ -19,18 +18,18 @@ use crate::ownership::lane_keys;
 /// lane that has a spare leaves it behind after 150 ms instead of 2 s.
 const SPARE_IDLE_TIME: Duration = Duration::from_secs(30);
 
-/// Submits one action at a time, so that operators' requests do not queue behind many of them.
+/// Submits one report at a time, so that operators' requests do not queue behind many of them.
 #[derive(Default)]
 pub(super) struct Releases {
     task: Singleton,
-    /// By group, epoch and layout version. An action that succeeds changes the epoch or the version.
+    /// By group, epoch and layout version. A report that succeeds changes the version.
     backoff: Backoff<(GroupId, u64, u64)>,
     /// Since when each group has not needed its spares.
     idle_since: BTreeMap<GroupId, Instant>,
 }
 
 impl Releases {
-    /// Starts to give up what each group no longer needs, unless earlier actions are still running.
+    /// Starts to give up what each group no longer needs, unless earlier reports are still running.
     pub fn propose(&mut self, env: &impl Env, control: &ControlHandle, survey: &Survey) {
         if self.task.is_running() {
             return;
@@ -59,18 +58,20 @@ impl Releases {
             let unwanted =
                 spares & group.layout.mask_of(|store| has_idled || (is_idle && is_departing(store)));
             let stores = vacated & (group.layout.mask_of(Store::is_leaving) | unwanted);
-            let indexes =
-                lanes.iter().fold(group.draining_shard_indexes(), |mask, it| mask & !it.shards.unplaced);
-            let action = match (stores, indexes) {
-                (0, 0) => continue,
-                (0, _) => Action::ReleaseShards { group: name.clone(), indexes },
-                _ => Action::Report(NodeReport::VacateStores {
-                    group: name.clone(),
-                    layout_version: oldest_layout(group, &lanes),
-                    stores,
-                    lanes: examined_lanes(group, survey),
-                }),
-            };
+            let vacated_shards = lanes.iter().fold(u64::MAX, |mask, lane| mask & lane.shards.vacated.0);
+            let (kind, stores) =
+                match (stores, vacated_shards & group.shard_layout.mask_of(Store::is_leaving)) {
+                    (0, 0) => continue,
+                    (0, shard_stores) => (StoreKind::Shards, shard_stores),
+                    _ => (StoreKind::Replicas, stores),
+                };
+            let action = Action::Report(NodeReport::VacateStores {
+                group: name.clone(),
+                kind,
+                layout_version: oldest_layout(group, &lanes),
+                stores,
+                lanes: examined_lanes(group, survey),
+            });
             if self.backoff.is_due(key_of(group), now) {
                 due.push((group.id, group.epoch, action));
             }
@@ -83,10 +84,7 @@ impl Releases {
             for (id, epoch, action) in due {
                 if control.state().catalog().group_by_id(id).is_some_and(|(_, group)| group.epoch == epoch) {
                     // The control plane logs the outcome.
-                    let _ = match action {
-                        Action::Report(_) => control.submit_in_epoch(action, epoch).await.map(drop),
-                        _ => control.submit(action).await.map(drop),
-                    };
+                    let _ = control.submit_in_epoch(action, epoch).await;
                 }
             }
         });

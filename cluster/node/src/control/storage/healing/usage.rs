@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::{Env, Instant};
-use ashlar_state::{Action, Group, GroupUsage, NodeReport, State, USAGE_REPORTS_MAX, UsageReport};
+use ashlar_state::{Action, Group, GroupUsage, NodeReport, State, StoreKind, USAGE_REPORTS_MAX, UsageReport};
 
 use super::{Singleton, Survey};
 use crate::control::storage::dispatch::Dispatcher;
@@ -136,11 +136,12 @@ async fn measure(
         incomplete: lanes.iter().fold(0, |mask, lane| mask | lane.incomplete.0),
         rebuild_bytes: sum(|lane| lane.rebuild_bytes),
         shard_bytes: sum(|lane| lane.shard_bytes),
-        incomplete_shards: lanes.iter().fold(0, |mask, lane| mask | lane.shards.incomplete),
+        incomplete_shards: lanes.iter().fold(0, |mask, lane| mask | lane.shards.incomplete.0),
         converting_from: group.usage.converting_from.filter(|_| !are_complete(&lanes)),
         ..GroupUsage::default()
     };
-    if group.spans_nodes() {
+    // The owner asks its open lanes for their garbage, and only the other nodes need the report.
+    if !group.is_only_on(group.owner) {
         usage.reclaimable_bytes = sum(|lane| lane.replica_bytes - lane.compacted_bytes);
         usage.reclaimable_shard_bytes = sum(|lane| lane.reclaimable_shard_bytes);
     }
@@ -148,23 +149,33 @@ async fn measure(
         let Some(held_bytes) = measure_held(dispatcher, group, &lanes).await? else { return Ok(None) };
         usage.held_bytes = Some(held_bytes);
     }
-    if group.layout.copysets.len() > 1 {
-        let Some(segments) = count_segments(dispatcher, group).await? else { return Ok(None) };
+    for kind in group.store_kinds().filter(|kind| group.layout_of(*kind).copysets.len() > 1) {
+        let Some(counts) = count_by_copyset(dispatcher, group, kind).await? else { return Ok(None) };
         // Segments also hold garbage, so each copyset gets its share of the compacted size.
-        let total = u128::from(segments.iter().sum::<u64>().max(1));
-        let share = |count: &u64| (u128::from(usage.bytes) * u128::from(*count) / total) as u64;
-        usage.further_copyset_bytes = segments[1..].iter().map(share).collect();
+        let bytes = if kind == StoreKind::Replicas { usage.bytes } else { usage.shard_bytes };
+        let total = u128::from(counts.iter().sum::<u64>().max(1));
+        let share = |count: &u64| (u128::from(bytes) * u128::from(*count) / total) as u64;
+        *usage.further_bytes_mut(kind) = counts[1..].iter().map(share).collect();
     }
     Ok(Some(usage))
 }
 
-/// Returns the number of segments on each copyset of `group`, or `None` if a lane does not know its numbers.
-async fn count_segments(dispatcher: &Dispatcher, group: &Group) -> Result<Option<Vec<u64>>, Stopped> {
-    let mut totals = vec![0; group.layout.copysets.len()];
+/// Returns the number of segments or stripes on each copyset of one `kind`, or `None` if a lane does not know its numbers.
+async fn count_by_copyset(
+    dispatcher: &Dispatcher,
+    group: &Group,
+    kind: StoreKind,
+) -> Result<Option<Vec<u64>>, Stopped> {
+    let mut totals = vec![0; group.layout_of(kind).copysets.len()];
+    let kind = match kind {
+        StoreKind::Replicas => ashlar_engine::layout::StoreKind::Replicas,
+        StoreKind::Shards => ashlar_engine::layout::StoreKind::Shards,
+    };
     for key in lane_keys(group) {
         let Some(reactor) = dispatcher.placement().reactor_of(key) else { return Ok(None) };
-        let of_lane = dispatcher
-            .on_engine(reactor, async move |engine| engine.lanes().lane(key).map(|it| it.copyset_segments()));
+        let of_lane = dispatcher.on_engine(reactor, async move |engine| {
+            engine.lanes().lane(key).map(|it| it.copyset_counts(kind))
+        });
         // A lane that was never written has no segments.
         let Some(counts) = of_lane.await? else { continue };
         if counts.len() != totals.len() {

@@ -100,7 +100,7 @@ impl<P: Platform> Drainer<P> {
         let (lanes, state) = (usage.await?.concat(), self.control.state());
         let usage_of = |(key, live_bytes): (LaneKey, u64)| {
             let (_, group) = state.catalog().group_of_lane(GroupId(key.0))?;
-            Some(LaneUsage { live_bytes, replicas: group.replicas_on(state.local_node()) as u8 })
+            Some(LaneUsage { live_bytes, replicas: group.layout.regular_count(state.local_node()) as u8 })
         };
         let usage: Vec<_> = lanes.into_iter().filter_map(usage_of).collect();
         let node = state.membership().node_name(state.local_node());

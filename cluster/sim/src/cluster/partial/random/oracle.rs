@@ -73,7 +73,8 @@ impl<'a> Oracle<'a> {
         // With faults on both its nodes, either of 2 replicas may be the one that is left behind first.
         let replicas = if group.policy.replicas == 2 && self.is_one_node_hit { 1 } else { 2 };
         let shards = group.policy.erasure_code.map_or(0, |code| code.data().into());
-        count(&group.replica_nodes().collect::<Vec<_>>()) >= replicas && count(&group.shard_nodes) >= shards
+        count(&group.replica_nodes().collect::<Vec<_>>()) >= replicas
+            && count(&Vec::from_iter(group.shard_layout.copyset_nodes(0))) >= shards
     }
 }
 

@@ -39,8 +39,6 @@ pub struct ControlState {
     pub refuses_checkpoints: Cell<bool>,
     /// While true, commits of lane records take effect, but report a failure.
     pub loses_responses: Cell<bool>,
-    /// While true, a lane that lacks stores may continue on one replica.
-    pub permits_one_replica: Cell<bool>,
     /// Set by a recovery of the control state, until a takeover ends it.
     doubt: Cell<Option<Doubt>>,
     /// The record that the control state has during that doubt.
@@ -67,12 +65,11 @@ impl ControlState {
             is_faulty: Cell::new(false),
             refuses_checkpoints: Cell::new(false),
             loses_responses: Cell::new(false),
-            permits_one_replica: Cell::new(false),
             doubt: Cell::new(None),
             outdated: RefCell::default(),
             reserved: RefCell::default(),
             sites: RefCell::default(),
-            planner: Planner::default(),
+            planner: Planner::new(),
             spare_nodes: RefCell::default(),
             cut: Cell::new(None),
             duplicates: RefCell::default(),
@@ -244,10 +241,6 @@ impl Coordinator for Client {
             Box::pin(std::future::ready(Ok(())))
         });
         Box::pin(async move { committed.await.map_or(SpareAnswer::Later, |()| SpareAnswer::Granted) })
-    }
-
-    fn permits_one_replica(&self, _: LaneId) -> bool {
-        self.state.permits_one_replica.get()
     }
 
     fn data_key(&self, _: LaneId) -> Result<Option<XtsKey>, String> {

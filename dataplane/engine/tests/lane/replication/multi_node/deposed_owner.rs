@@ -199,7 +199,7 @@ impl Cluster {
 }
 
 fn run_late_fences(seed: u64, planted: Planted) -> Result<u64, Failure> {
-    let configure = |config: &mut LaneConfig| {
+    let configure = |config: &mut Setup| {
         // The old owner cannot commit a checkpoint, so its writes must not wait for one.
         (config.checkpoint_bytes, config.checkpoint_bytes_max) = (4 << 20, 4 << 20);
         config.free_share_min = 0;
@@ -212,9 +212,9 @@ fn run_late_fences(seed: u64, planted: Planted) -> Result<u64, Failure> {
 }
 
 fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
-    let configure = |config: &mut LaneConfig| {
+    let configure = |config: &mut Setup| {
         short_timeouts(config);
-        config.log.min_replicas = 1 + (seed % 2) as u8;
+        config.min_replicas = 1 + (seed % 2) as usize;
         config.log.lag_timeout = (seed % 4 >= 2).then_some(config.log.latency_floor);
         config.log.replica_wait_max = SHORT;
         config.log.planted = planted;

@@ -241,7 +241,7 @@ impl Cluster {
 /// `planted` bug. Passes over the seeds in which the bug trips another check first.
 fn first_failure(ending: Ending, planted: Planted, checks: &[&str]) -> Failure {
     let run = |seed, planted| {
-        let configure = |config: &mut LaneConfig| {
+        let configure = |config: &mut Setup| {
             as_on_a_node(config);
             config.log.planted = planted;
         };

@@ -106,7 +106,7 @@ fn older_marker_does_not_win_if_that_of_the_newest_run_is_damaged() {
     };
     // In a segment this small, the search for the end of the old run finds the proof too.
     let planted = Planted { ignore_next_segment: true, ..Planted::default() };
-    let configure = |config: &mut LaneConfig| {
+    let configure = |config: &mut Setup| {
         without_checkpoints(config);
         config.log.planted = planted;
     };

@@ -154,7 +154,7 @@ fn takeover_leaves_its_own_device_behind_whenever_that_hangs() {
 
 #[test]
 fn takeover_waits_for_a_slow_store_that_it_needs() {
-    let configure = |config: &mut LaneConfig| *config = config.across_nodes();
+    let configure = |config: &mut Setup| **config = config.across_nodes();
     script(1, configure, |mut cluster| async move {
         let old = cluster.create_on(2).await;
         cluster.set_lost(1, Loss::Crash, true);

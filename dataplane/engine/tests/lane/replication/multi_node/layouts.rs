@@ -1,12 +1,12 @@
-//! Changes of the layout, at a takeover and while the lane is open: stores are replaced, swapped back and removed, and
-//! copysets are added.
+//! Changes of the layout, at a takeover and while the lane is open: stores are replaced, swapped back and removed, copysets
+//! are added, and the replica count and the erasure code change.
 
 use std::collections::BTreeSet;
 use std::pin::{Pin, pin};
 
 use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::RebuildBudget;
-
+use ashlar_engine::stripe::Code;
 use ashlar_env::join::join;
 
 use super::deposed_owner::Load;
@@ -17,6 +17,7 @@ use super::*;
 
 const SIX_NODES: Size = Size { nodes: 6, ..THREE_NODES };
 const CHANGES: u32 = 5;
+const KINDS: [StoreKind; 2] = [StoreKind::Replicas, StoreKind::Shards];
 
 /// The store numbers of the randomized test. They are so few that they are soon used again.
 const NUMBERS: [u8; 6] = [0, 1, 8, 31, 32, 63];
@@ -53,10 +54,17 @@ impl Cluster {
     pub(super) async fn vacate(&self, lane: &SimLane) -> u32 {
         for rebuilds in 0..50 {
             lane.update_status().await;
-            let (status, layout) = (lane.replication_status(), self.planner().layout());
-            status.vacated.iter().for_each(|number| self.control_state.auditor.check_release(number));
-            if status.layout_version == layout.version && status.vacated.includes(layout.leaving()) {
+            let status = lane.replication_status();
+            let mut is_vacated = status.layout_version == self.planner().version();
+            for (kind, vacated) in KINDS.into_iter().zip([status.vacated, status.shards.vacated]) {
+                vacated.iter().for_each(|number| self.control_state.auditor.check_release(kind, number));
+                is_vacated &= vacated.includes(self.planner().of(kind).layout().leaving());
+            }
+            if is_vacated {
                 return rebuilds;
+            }
+            if status.shards.outdated_stripes > 0 {
+                let _ = lane.encode_all().await;
             }
             let _ = lane.rebuild(|_, _| {}).await;
             self.pause(Duration::from_millis(100)).await;
@@ -64,49 +72,63 @@ impl Cluster {
         panic!("{:?} is not vacated: {:?}", self.planner().layout(), lane.replication_status());
     }
 
-    /// Removes the leaving stores, which must be vacated, and has their nodes delete what is left. Returns these nodes.
+    /// Removes the leaving stores, which must be vacated, and has their nodes delete what is left. Returns the nodes that then
+    /// have no store.
     pub(super) async fn release(&self) -> Vec<usize> {
-        let leaving = self.planner().layout().leaving();
-        let nodes = self.planner().nodes_of(leaving);
-        for number in leaving.iter() {
-            self.control_state.auditor.check_release(number);
-            self.planner().remove(number);
+        let mut released = BTreeSet::new();
+        for kind in KINDS {
+            let planner = self.planner().of(kind);
+            let leaving = planner.layout().leaving();
+            let nodes = planner.nodes_of(leaving);
+            for number in leaving.iter() {
+                self.control_state.auditor.check_release(kind, number);
+                planner.remove(number);
+            }
+            for process in nodes.iter().map(|at| self.process(*at)) {
+                let mut ids = process.pool.chunks_of_lane(LANE.key).await;
+                ids.retain(|id| id.lane == kind.lane_id(LANE) && leaving.contains(id.ordinal));
+                ids.iter().for_each(|id| self.control_state.auditor.before_deletion(*id));
+                assert_eq!(
+                    process.pool.discard_chunks(&ids, process.pool.fence_of(LANE.key)).await,
+                    Ok(true)
+                );
+            }
+            released.extend(nodes);
         }
-        for process in nodes.iter().map(|at| self.process(*at)) {
-            let mut ids = process.pool.chunks_of_lane(LANE.key).await;
-            ids.retain(|id| leaving.contains(id.ordinal));
-            ids.iter().for_each(|id| self.control_state.auditor.before_deletion(*id));
-            assert_eq!(process.pool.discard_chunks(&ids, process.pool.fence_of(LANE.key)).await, Ok(true));
-        }
-        nodes
+        let is_unused =
+            |node: &usize| KINDS.iter().all(|kind| self.planner().of(*kind).stores_on(*node).is_empty());
+        released.into_iter().filter(is_unused).collect()
     }
 
     fn pick<T: Clone>(&self, all: &[T]) -> T {
         all[self.env.random_below(all.len() as u64) as usize].clone()
     }
 
-    /// Checks that one store of each copyset suffices for all data, by opening the lane while the other stores are down.
+    /// Checks that one replica of each copyset, and two shards, suffice for all data, by opening the lane while the other stores are down.
     async fn audit_alone(&mut self) {
         let mut kept = Vec::new();
-        for copyset in self.planner().copysets() {
-            if !copyset.iter().any(|node| kept.contains(node)) {
-                kept.push(self.pick(&copyset));
+        for (kind, needed) in KINDS.into_iter().zip([1, 2]) {
+            for copyset in self.planner().of(kind).copysets() {
+                while copyset.iter().filter(|node| kept.contains(*node)).count() < needed {
+                    kept.push(self.pick(&copyset));
+                }
             }
         }
-        let others: Vec<_> = self.planner().nodes().into_iter().filter(|node| !kept.contains(node)).collect();
+        let others: Vec<_> = (0..self.nodes.len()).filter(|node| !kept.contains(node)).collect();
         others.iter().for_each(|node| self.crash(*node));
         self.set_owner(kept[0]);
-        let min_replicas = std::mem::replace(&mut self.world.config.log.min_replicas, 1);
+        let min_replicas = self.planner().set_min_replicas(1);
         let lane = self.reopen().await;
         self.audit(&lane).await;
         lane.abandon().await;
-        self.world.config.log.min_replicas = min_replicas;
+        self.planner().set_min_replicas(min_replicas);
         others.iter().for_each(|node| self.restart(*node));
     }
 
     /// Applies a random change to a random regular store. Returns a description of that change.
     fn change_layout(&self) -> &'static str {
-        let planner = self.planner();
+        let has_shards = self.world.code.get().is_some() && self.env.random_below(4) > 0;
+        let planner = self.planner().of(KINDS[usize::from(has_shards)]);
         let free: Vec<_> = (0..self.nodes.len()).filter(|at| planner.stores_on(*at).is_empty()).collect();
         let (leaving, mut copysets) = (planner.nodes_of(planner.layout().leaving()), planner.copysets());
         let mut copyset = self.pick(&copysets);
@@ -124,6 +146,52 @@ impl Cluster {
             planner.replace(node, self.pick(&free));
             "a store was replaced"
         }
+    }
+
+    /// Gives all copysets of one `kind` this `size`. They grow with the nodes that have a store already, if possible.
+    fn resize_copysets(&self, kind: StoreKind, size: usize) {
+        let planner = self.planner().of(kind);
+        let mut copysets = BTreeSet::new();
+        for mut copyset in planner.copysets() {
+            while copyset.len() > size {
+                copyset.remove(self.env.random_below(copyset.len() as u64) as usize);
+            }
+            let mut others: Vec<_> = (0..self.nodes.len()).filter(|at| !copyset.contains(at)).collect();
+            others.sort_by_key(|at| planner.stores_on(*at).is_empty());
+            copyset.extend(&others[..size - copyset.len()]);
+            copyset.sort_unstable();
+            copysets.insert(copyset);
+        }
+        planner.set_copysets(&Vec::from_iter(copysets));
+    }
+
+    /// Gives the open `lane` another replica count, or another erasure code, while hosts write. They must get no error.
+    async fn change_policy(&self, lane: &SimLane) {
+        let busy = self.work(lane);
+        self.pause(Duration::from_millis(20)).await;
+        if let Some(before) = self.world.code.get() {
+            let code = *self.world.codes.iter().find(|code| **code != before).expect("there are two codes");
+            self.world.code.set(Some(code));
+            self.resize_copysets(StoreKind::Shards, code.shards());
+            lane.set_erasure_code(Some(code));
+            self.mark("the code was changed in an open lane");
+        } else {
+            let before = self.planner().layout().replicas();
+            let count = self.pick(&Vec::from_iter((1..=3).filter(|count| *count != before)));
+            self.resize_copysets(StoreKind::Replicas, count);
+            if count < before {
+                self.note_minimum();
+            }
+            self.mark(if count < before {
+                "replicas were dropped in an open lane"
+            } else {
+                "replicas were added in an open lane"
+            });
+        }
+        lane.await_layout().await;
+        self.wait_idle(&busy).await;
+        self.note_minimum();
+        self.audit(lane).await;
     }
 
     /// Changes the layout several times while hosts write and the rebuild runs. The hosts must get no error.
@@ -258,13 +326,19 @@ impl Cluster {
 
     async fn change_layout_randomly(mut self, replicas: usize) {
         self.planner().numbers.replace(NUMBERS.into());
-        let mut lane = self.create_on(replicas).await;
-        let has_leaving = |cluster: &Self| !cluster.planner().layout().leaving().is_empty();
+        let has_code = self.world.code.get().is_some();
+        let mut lane =
+            if has_code { self.create_with_stripes().await } else { self.create_on(replicas).await };
+        let has_leaving =
+            |cluster: &Self| KINDS.iter().any(|it| !cluster.planner().of(*it).layout().leaving().is_empty());
         for _ in 0..CHANGES {
             lane = self.depose_with_change(&lane).await;
             self.audit(&lane).await;
             if self.env.random_below(2) == 0 {
                 self.change_while_open(&lane).await;
+            }
+            if self.env.random_below(3) == 0 {
+                self.change_policy(&lane).await;
             }
             lane = match self.env.random_below(3) {
                 0 => self.crash_during_rebuild(lane).await,
@@ -276,6 +350,9 @@ impl Cluster {
             lane = self.finish_move(lane).await;
         }
         self.audit(&lane).await;
+        if has_code {
+            return self.check_segment_numbers();
+        }
         self.check_no_orphans(&lane).await;
         self.check_segment_numbers();
         self.end_seed(lane, &Members::of(self.planner())).await;
@@ -286,9 +363,9 @@ impl Cluster {
 fn layout_changes_lose_nothing() {
     let seeds = crate::seeds::seeds(0..6);
     let (_, marks) = scenario::all(seeds.clone(), |seed, marks| {
-        let configure = |config: &mut LaneConfig| {
+        let configure = |config: &mut Setup| {
             as_on_a_node(config);
-            config.log.min_replicas = 1 + (seed % 2) as u8;
+            config.min_replicas = 1 + (seed % 2) as usize;
             config.log.replica_wait_max = SHORT;
         };
         let body = |cluster: Cluster| cluster.change_layout_randomly(1 + (seed / 2 % 3) as usize);
@@ -305,8 +382,36 @@ fn layout_changes_lose_nothing() {
         "a store was removed from an open lane",
         "a number was reused in an open lane",
         "a lane was opened under faults",
+        "replicas were dropped in an open lane",
+        "replicas were added in an open lane",
     ];
     if seeds.end - seeds.start >= 6 {
+        assert_eq!(marks.missing(&required), [""; 0], "never reached");
+    }
+}
+
+#[test]
+fn changes_of_the_layout_of_stripes_lose_nothing() {
+    let seeds = crate::seeds::seeds(0..3);
+    let (_, marks) = scenario::all(seeds.clone(), |seed, marks| {
+        let configure = |config: &mut Setup| {
+            as_on_a_node(config);
+            config.log.replica_wait_max = SHORT;
+            config.encode_live_percent_min = 1;
+        };
+        let body = |mut cluster: Cluster| {
+            cluster.world.codes = [Code::new(2, 2), Code::new(2, 1)].into_iter().flatten().collect();
+            let (code, shards) =
+                (cluster.pick(&cluster.world.codes), cluster.planner().of(StoreKind::Shards));
+            cluster.world.code.set(Some(code));
+            shards.numbers.replace(NUMBERS.into());
+            shards.set_replica_count(code.shards());
+            cluster.change_layout_randomly(3)
+        };
+        simulate_on(SIX_NODES, seed, Profile::fault_free(), marks, configure, body)
+    });
+    if seeds.end - seeds.start >= 3 {
+        let required = ["a store was released", "the code was changed in an open lane"];
         assert_eq!(marks.missing(&required), [""; 0], "never reached");
     }
 }
@@ -354,7 +459,7 @@ fn a_lost_store_delays_nothing_and_is_healed_under_continuous_writes() {
             cluster.planner().remove(2);
             [0, 1].into_iter().for_each(|node| cluster.crash(node));
             cluster.set_owner(3);
-            cluster.world.config.log.min_replicas = 1;
+            cluster.planner().set_min_replicas(1);
             let lane = cluster.reopen().await;
             assert_eq!((read(&lane, 0).await, read(&lane, 39).await), (Ok(9), Ok(79)));
             cluster.hosts[0].read_all(&lane).await;
@@ -365,7 +470,7 @@ fn a_lost_store_delays_nothing_and_is_healed_under_continuous_writes() {
 #[test]
 fn vacating_a_store_before_its_chunks_are_unlisted_is_detected() {
     let run = |vacate_early| {
-        let configure = |config: &mut LaneConfig| {
+        let configure = |config: &mut Setup| {
             as_on_a_node(config);
             config.planted.vacate_early = vacate_early;
         };
@@ -403,8 +508,8 @@ fn a_leaving_store_that_returns_counts_again() {
 
 #[test]
 fn corruption_is_a_medium_error_once_every_leaving_store_is_listed() {
-    script_on(LARGE_SEGMENTS, 2, with_default_sizes, |mut cluster| async move {
-        cluster.world.config.log.min_replicas = 1;
+    script_on(LARGE_SEGMENTS, 2, with_default_sizes, |cluster| async move {
+        cluster.planner().set_min_replicas(1);
         let lane = cluster.create_with(&[[0, 2]]).await;
         lane.disk(2, 4096).write(0, unique(3), Durability::Fua).await.unwrap();
         lane.roll().await.unwrap();
@@ -424,13 +529,13 @@ fn corruption_is_a_medium_error_once_every_leaving_store_is_listed() {
 
 #[test]
 fn a_failed_copy_spares_the_chunk_of_a_leaving_store_that_has_returned() {
-    script_on(SIX_NODES, 2, as_on_a_node, |mut cluster| async move {
+    script_on(SIX_NODES, 2, as_on_a_node, |cluster| async move {
         let lane = cluster.create_with(&[[1, 2]]).await;
         cluster.worst_latency(&lane, 40).await;
         lane.roll().await.unwrap();
         lane.close().await.unwrap();
         cluster.crash(2);
-        cluster.world.config.log.min_replicas = 1;
+        cluster.planner().set_min_replicas(1);
         let lane = cluster.reopen_with(2, 3).await;
         // The copies create their chunks, and then wait for the budget while their source is replaced.
         let steps = [true, false].map(async |is_rebuild| {
@@ -486,7 +591,7 @@ fn a_lane_outgrows_every_node() {
     const BYTES: u64 = 4 << 20;
     const PIECE_BYTES: usize = 32 << 10;
     const _: () = assert!(BYTES > (SIZE.slots * SIZE.slot_bytes) as u64);
-    let configure = |config: &mut LaneConfig| {
+    let configure = |config: &mut Setup| {
         as_on_a_node(config);
         let default = LaneConfig::default();
         (config.shape, config.leaves_max, config.free_share_min) = (default.shape, 1000, 8);

@@ -85,9 +85,9 @@ impl Cluster {
 }
 
 fn assert_b_supplies_the_damaged_part(kind: SegmentKind, has_checkpoint: bool) {
-    let configure = |config: &mut LaneConfig| {
+    let configure = |config: &mut Setup| {
         without_checkpoints(config);
-        config.log.min_replicas = 1;
+        config.min_replicas = 1;
     };
     for survivor in [A, B] {
         script(SEED, configure, |mut cluster| async move {

@@ -12,7 +12,7 @@ use super::*;
 /// Runs `body` without a bug, which must pass, and with `planted`. Returns the failure of the second run.
 fn failure_with<F: Future<Output = ()> + 'static>(planted: Planted, body: impl Fn(Cluster) -> F) -> Failure {
     let run = |planted| {
-        let configure = |config: &mut LaneConfig| {
+        let configure = |config: &mut Setup| {
             with_default_sizes(config);
             config.planted = planted;
         };

@@ -77,7 +77,7 @@ impl Cluster {
 fn failed_write_does_not_reappear_in_a_recovery() {
     for can_commit in [true, false] {
         let run = |planted| {
-            let configure = |config: &mut LaneConfig| {
+            let configure = |config: &mut Setup| {
                 as_on_a_node(config);
                 config.log.replica_wait_max = SHORT;
                 config.log.planted = planted;
@@ -95,7 +95,7 @@ fn failed_write_does_not_reappear_in_a_recovery() {
 
 /// Returns the failure of `body` on a lane that has the `planted` bug.
 fn failure_with(planted: Planted, body: impl AsyncFnOnce(Cluster) + 'static) -> Failure {
-    let configure = |config: &mut LaneConfig| {
+    let configure = |config: &mut Setup| {
         as_on_a_node(config);
         config.log.planted = planted;
     };
@@ -151,7 +151,7 @@ fn replica_that_misses_a_takeover_still_serves_the_next() {
 
 #[test]
 fn minimum_changes_on_an_open_lane_and_applies_to_recovery() {
-    script(2, as_on_a_node, |mut cluster| async move {
+    script(2, as_on_a_node, |cluster| async move {
         let lane = cluster.create().await;
         [1, 2].into_iter().for_each(|at| cluster.crash(at));
         let steps = [true, false].map(async |is_writer| {
@@ -159,26 +159,22 @@ fn minimum_changes_on_an_open_lane_and_applies_to_recovery() {
                 return write(&lane, 0, 1).await.unwrap();
             }
             cluster.sleep(SHORT).await;
-            cluster.set_min_replicas(&lane, 1);
+            cluster.set_min_replicas(&lane, 1).await;
         });
         join(steps).await;
-        cluster.set_min_replicas(&lane, 2);
+        cluster.set_min_replicas(&lane, 2).await;
         assert_eq!(write(&lane, 0, 2).await, Err(DiskError::Gone));
         lane.abandon().await;
 
-        let open = |cluster: &Cluster| {
-            let (stores, config) = (cluster.clients(), cluster.world.config);
-            Lane::open_with(cluster.world.env(), stores, LANE, cluster.coordinator(0), config)
-        };
-        assert!(matches!(open(&cluster).await, Err(LaneError::Unavailable(_))));
-        cluster.world.config.log.min_replicas = 1;
-        assert_eq!(read(&open(&cluster).await.unwrap().0, 0).await, Ok(1));
+        assert!(matches!(cluster.open_now().await, Err(LaneError::Unavailable(_))));
+        cluster.planner().set_min_replicas(1);
+        assert_eq!(read(&cluster.open_now().await.unwrap(), 0).await, Ok(1));
     });
 }
 
 #[test]
 fn map_segment_with_one_replica_is_rebuilt_before_a_checkpoint_needs_it() {
-    let configure = |config: &mut LaneConfig| {
+    let configure = |config: &mut Setup| {
         as_on_a_node(config);
         config.free_share_min = 0;
     };
@@ -222,7 +218,7 @@ fn recovery_uses_a_store_whose_old_chunks_are_on_a_failed_device() {
 
 #[test]
 fn lane_with_one_remote_replica_survives_its_restart() {
-    let configure = |config: &mut LaneConfig| *config = config.across_nodes();
+    let configure = |config: &mut Setup| **config = config.across_nodes();
     script(3, configure, |mut cluster| async move {
         cluster.set_owner(1);
         let lane = cluster.create_on(1).await;

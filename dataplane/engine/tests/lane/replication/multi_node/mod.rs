@@ -35,7 +35,7 @@ use std::time::Duration;
 use ashlar_engine::chunks::{ChunkStat, Chunks, StoreInfo};
 use ashlar_engine::ids::{REPLICAS_MAX, StoreSet};
 use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Stores};
-use ashlar_engine::layout::{Layout, StoreRecord};
+use ashlar_engine::layout::{Layout, StoreKind, StoreRecord};
 use ashlar_engine::log::Planted;
 use ashlar_engine::remote::{Link, UnionStore};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
@@ -80,6 +80,26 @@ struct Size {
 }
 
 const THREE_NODES: Size = Size { nodes: 3, devices: 1, slots: 120, slot_bytes: 64 << 10 };
+
+/// The configuration of the lane, and the minimum with which its layout begins.
+struct Setup {
+    config: LaneConfig,
+    min_replicas: usize,
+}
+
+impl std::ops::Deref for Setup {
+    type Target = LaneConfig;
+
+    fn deref(&self) -> &LaneConfig {
+        &self.config
+    }
+}
+
+impl std::ops::DerefMut for Setup {
+    fn deref_mut(&mut self) -> &mut LaneConfig {
+        &mut self.config
+    }
+}
 
 struct Cluster {
     env: SimEnv,
@@ -169,24 +189,26 @@ impl Cluster {
     }
 
     /// Returns the function with which the lane's node reaches a store.
-    fn connector(&self) -> impl Fn(&StoreRecord) -> Store + use<> {
+    fn connector(&self) -> impl Fn(StoreKind, &StoreRecord) -> Store + use<> {
         let chunk_bytes = self.info.get().expect("they are formatted").chunk_bytes;
         let (process, nodes) = (self.process(self.owner), self.nodes.clone());
         let (wire, auditor) = (Rc::clone(&self.wire), Rc::clone(&self.control_state.auditor));
-        move |record| {
+        move |kind, record| {
             let part =
-                |at| process.store(&process.link(&nodes, at, &wire, &auditor), at, record, chunk_bytes);
+                |at| process.store(&process.link(&nodes, at, &wire, &auditor), at, kind, record, chunk_bytes);
             let mut parts: Vec<Store> = record.nodes.iter().map(|at| part(*at as usize).into()).collect();
             if parts.len() == 1 { parts.remove(0) } else { Store::Union(UnionStore::new(parts)) }
         }
     }
 
-    /// Returns the stores of `layout` and those for shards, as the lane's node reaches them.
+    /// Returns the stores of `layout`, as the lane's node reaches them.
     fn stores_of(&self, layout: Layout) -> Stores<Store> {
         let connect = self.connector();
-        let replicas = layout.stores.iter().map(&connect).collect();
-        let connect = move |_: &Layout, record: &StoreRecord| Box::pin(ready(Some(connect(record)))) as _;
-        Stores { layout, replicas, shards: self.shard_stores(), connect: Some(Rc::new(connect)) }
+        let [replicas, shards] = [StoreKind::Replicas, StoreKind::Shards]
+            .map(|kind| layout.stores_of(kind).iter().map(|record| connect(kind, record)).collect());
+        let connect =
+            move |_: &Layout, kind, record: &StoreRecord| Box::pin(ready(Some(connect(kind, record)))) as _;
+        Stores { layout, replicas, shards, connect: Some(Rc::new(connect)) }
     }
 
     fn planner(&self) -> &Planner {
@@ -197,7 +219,7 @@ impl Cluster {
     fn clients(&self) -> Vec<Store> {
         let connect = self.connector();
         (0..self.nodes.len())
-            .map(|at| connect(&StoreRecord::new((at % REPLICAS_MAX) as u8, at as u64)))
+            .map(|at| connect(StoreKind::Replicas, &StoreRecord::new((at % REPLICAS_MAX) as u8, at as u64)))
             .collect()
     }
 
@@ -229,24 +251,30 @@ impl Cluster {
     /// Opens the lane with its erasure code. The owner begins with `layout`, which may be outdated.
     async fn open_from(&self, layout: Layout) -> Result<SimLane, LaneError> {
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
-        self.note_replica_count(layout.replicas());
+        self.note_minimum();
         let (lane, _) =
             Lane::open_with(env, self.stores_of(layout), LANE, coordinator, self.world.config).await?;
         self.world.set_code(&lane);
         Ok(lane)
     }
 
-    /// Tells the auditor the minimum of a lane that is opened with `count` replicas.
-    fn note_replica_count(&self, count: usize) {
-        let state = &self.control_state;
-        let minimum = if state.permits_one_replica.get() { 1 } else { self.world.config.log.min_replicas };
-        state.auditor.minimum.set(count.min(minimum.into()));
+    /// Tells the auditor the minimum that the layout has now.
+    fn note_minimum(&self) {
+        let layout = self.planner().layout();
+        self.control_state.auditor.minimum.set(if layout.permits_one_replica {
+            1
+        } else {
+            layout.min_replicas
+        });
     }
 
-    /// Changes the minimum of the open `lane`, which has 3 replicas.
-    fn set_min_replicas(&self, lane: &SimLane, minimum: u8) {
-        self.control_state.auditor.minimum.set(minimum.into());
-        lane.set_min_replicas(minimum);
+    /// Changes the minimum of the open `lane`.
+    async fn set_min_replicas(&self, lane: &SimLane, minimum: usize) {
+        if minimum < self.planner().set_min_replicas(minimum) {
+            self.note_minimum();
+        }
+        lane.await_layout().await;
+        self.note_minimum();
     }
 
     fn coordinator(&self, node: usize) -> Rc<Client> {
@@ -272,7 +300,7 @@ impl Cluster {
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
         self.stores(None).await;
         let stores = self.stores_of(self.planner().layout());
-        self.note_replica_count(stores.layout.replicas());
+        self.note_minimum();
         // A node calls this function too. Unlike `create_with`, it starts again if a slow disk was left behind.
         let created = Lane::open_or_create(env, stores, LANE, coordinator, self.world.config).await;
         let lane = created.expect("there is space");
@@ -604,7 +632,7 @@ fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
 /// Runs a scripted test, without random faults.
 fn script<F: Future<Output = ()> + 'static>(
     seed: u64,
-    configure: impl FnOnce(&mut LaneConfig),
+    configure: impl FnOnce(&mut Setup),
     body: impl FnOnce(Cluster) -> F,
 ) {
     script_on(THREE_NODES, seed, configure, body);
@@ -614,7 +642,7 @@ fn script<F: Future<Output = ()> + 'static>(
 fn script_on<F: Future<Output = ()> + 'static>(
     size: Size,
     seed: u64,
-    configure: impl FnOnce(&mut LaneConfig),
+    configure: impl FnOnce(&mut Setup),
     body: impl FnOnce(Cluster) -> F,
 ) {
     let result = simulate_on(size, seed, Profile::fault_free(), &mut Marks::default(), configure, body);
@@ -622,15 +650,15 @@ fn script_on<F: Future<Output = ()> + 'static>(
 }
 
 /// Configures timeouts at which a replica is dropped long before its connection is closed.
-fn short_timeouts(config: &mut LaneConfig) {
+fn short_timeouts(config: &mut Setup) {
     config.log.latency_floor = Duration::from_millis(20);
     config.log.response_timeout = Duration::from_millis(40);
 }
 
 /// Configures the lane as a node does, with a minimum of 2 replicas.
-fn as_on_a_node(config: &mut LaneConfig) {
-    *config = config.across_nodes();
-    config.log.min_replicas = 2;
+fn as_on_a_node(config: &mut Setup) {
+    **config = config.across_nodes();
+    config.min_replicas = 2;
 }
 
 /// Runs `body` on a fourth node, which is never faulty.
@@ -638,7 +666,7 @@ fn simulate<F: Future<Output = ()> + 'static>(
     seed: u64,
     profile: Profile,
     marks: &mut Marks,
-    configure: impl FnOnce(&mut LaneConfig),
+    configure: impl FnOnce(&mut Setup),
     body: impl FnOnce(Cluster) -> F,
 ) -> Result<u64, Failure> {
     simulate_on(THREE_NODES, seed, profile, marks, configure, body)
@@ -650,7 +678,7 @@ fn simulate_on<F: Future<Output = ()> + 'static>(
     seed: u64,
     profile: Profile,
     marks: &mut Marks,
-    configure: impl FnOnce(&mut LaneConfig),
+    configure: impl FnOnce(&mut Setup),
     body: impl FnOnce(Cluster) -> F,
 ) -> Result<u64, Failure> {
     simulate_boxed(size, seed, profile, marks, Box::new(configure), boxed(body))
@@ -661,7 +689,7 @@ fn simulate_boxed(
     seed: u64,
     mut profile: Profile,
     marks: &mut Marks,
-    configure: Box<dyn FnOnce(&mut LaneConfig) + '_>,
+    configure: Box<dyn FnOnce(&mut Setup) + '_>,
     body: Body<'_, Cluster>,
 ) -> Result<u64, Failure> {
     let mut rng = Prng::split(seed, "nodes", 0);
@@ -679,7 +707,9 @@ fn simulate_boxed(
     let mut config = tiny_defragmenting(seed);
     config.log.latency_floor = Duration::from_secs(1000);
     config.log.response_timeout = FAULT_DURATION_MAX;
-    configure(&mut config);
+    let mut setup = Setup { config, min_replicas: 1 };
+    configure(&mut setup);
+    let Setup { mut config, min_replicas } = setup;
     // Any of the stores may be on another node.
     config.log.last_store_timeout = Some(config.log.response_timeout);
     config.remote_gc_timeout = config.across_nodes().remote_gc_timeout;
@@ -697,6 +727,7 @@ fn simulate_boxed(
     let chaos = control.node("chaos", 1);
     let auditor = Auditor::start(&world, size.nodes);
     let control_state = Rc::new(ControlState::new(Rc::clone(&auditor)));
+    control_state.planner.set_min_replicas(min_replicas);
     let (wire, info) = (Rc::default(), Cell::new(None));
     control.goal_on(chaos, 0, |env| {
         let body = body(Cluster {

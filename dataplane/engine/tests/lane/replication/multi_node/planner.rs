@@ -1,37 +1,63 @@
 //! The layout of the lane, as the coordinator has it. Each node is a failure domain.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 
 use ashlar_engine::ids::{STORES_MAX, StoreSet};
-use ashlar_engine::layout::{Layout, StoreRecord};
+use ashlar_engine::layout::{Layout, StoreKind, StoreRecord};
 
-/// Changes the layout. Each change raises its version, except before the lane has a copyset.
+/// Changes the stores of one kind in the layout. Each change raises its version, except before the lane has a copyset.
 pub struct Planner {
     layout: RefCell<Layout>,
     /// The unused store numbers, in the order in which they are handed out.
     pub numbers: RefCell<VecDeque<u8>>,
     /// The node of the store that was last removed, by its number.
     removed: RefCell<BTreeMap<u8, u64>>,
-}
-
-impl Default for Planner {
-    fn default() -> Self {
-        Self {
-            layout: RefCell::new(Layout { version: 0, stores: Vec::new(), copysets: Vec::new() }),
-            numbers: RefCell::new((0..STORES_MAX as u8).collect()),
-            removed: RefCell::default(),
-        }
-    }
+    /// The minimum of the policy. The layout has the replica count instead, if that is lower.
+    min_replicas: Cell<usize>,
+    /// The planner of the shards, unless this is that planner. It keeps its stores where this one keeps those of the replicas.
+    shards: Option<Box<Planner>>,
 }
 
 impl Planner {
+    pub fn new() -> Self {
+        let with_shards = |shards| Self {
+            layout: RefCell::new(Layout { copysets: Vec::new(), ..Layout::on_nodes([]) }),
+            numbers: RefCell::new((0..STORES_MAX as u8).collect()),
+            removed: RefCell::default(),
+            min_replicas: Cell::new(1),
+            shards,
+        };
+        with_shards(Some(Box::new(with_shards(None))))
+    }
+
+    /// Returns the planner of the stores of one `kind`.
+    pub fn of(&self, kind: StoreKind) -> &Self {
+        self.shards.as_deref().filter(|_| kind == StoreKind::Shards).unwrap_or(self)
+    }
+
     pub fn layout(&self) -> Layout {
-        self.layout.borrow().clone()
+        let mut layout = Layout { version: self.version(), ..self.layout.borrow().clone() };
+        layout.min_replicas = self.min_replicas.get().min(layout.copysets.first().map_or(1, |it| it.len()));
+        if let Some(Layout { stores, copysets, .. }) = self.shards.as_ref().map(|it| it.layout()) {
+            (layout.shard_stores, layout.shard_copysets) = (stores, copysets);
+        }
+        layout
     }
 
     pub fn version(&self) -> u64 {
-        self.layout.borrow().version
+        self.layout.borrow().version + self.shards.as_ref().map_or(0, |it| it.version())
+    }
+
+    /// Sets the number of replicas that writes need, and returns the former number.
+    pub fn set_min_replicas(&self, count: usize) -> usize {
+        self.change(|_| {});
+        self.min_replicas.replace(count)
+    }
+
+    /// Sets whether a lane that lacks stores may continue on one replica.
+    pub fn permit_one_replica(&self, is_permitted: bool) {
+        self.change(|layout| layout.permits_one_replica = is_permitted);
     }
 
     /// Returns the stores whose first node is `node`.
@@ -59,7 +85,7 @@ impl Planner {
 
     fn change(&self, change: impl FnOnce(&mut Layout)) {
         let layout = &mut *self.layout.borrow_mut();
-        layout.version += u64::from(!layout.copysets.is_empty());
+        layout.version += u64::from(!layout.copysets.is_empty() || self.shards.is_none());
         change(layout);
     }
 

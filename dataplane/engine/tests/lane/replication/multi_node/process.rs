@@ -9,7 +9,7 @@ use std::time::Duration;
 use ashlar_chunk_service::{Connection, serve, service};
 use ashlar_engine::chunks::{Chunks, Inventory, Ordinals};
 use ashlar_engine::ids::Epoch;
-use ashlar_engine::layout::StoreRecord;
+use ashlar_engine::layout::{StoreKind, StoreRecord};
 use ashlar_engine::protocol::Transport;
 use ashlar_engine::remote::{Link, PoolServer, RemoteStore};
 use ashlar_engine::store::{ChunkStore, Pool, reserve_slots};
@@ -53,9 +53,9 @@ pub struct Process {
     endpoint: Endpoint<SimEnv>,
     /// By the index of the node, from the first use.
     links: RefCell<BTreeMap<usize, Rc<Link>>>,
-    /// By the index of the node, the number of the store and the version in which it has joined. A test sees the same
+    /// By the index of the node, the kind and the number of the store, and the version in which it has joined. A test sees the same
     /// listing as the lane.
-    stores: RefCell<BTreeMap<(usize, u8, u64), RemoteStore>>,
+    stores: RefCell<BTreeMap<(usize, StoreKind, u8, u64), RemoteStore>>,
 }
 
 impl Process {
@@ -117,10 +117,22 @@ impl Process {
     }
 
     /// Returns the part of the store `record` on node `to`, whose pool is behind `link`.
-    pub fn store(&self, link: &Rc<Link>, to: usize, record: &StoreRecord, chunk_bytes: u32) -> RemoteStore {
+    pub fn store(
+        &self,
+        link: &Rc<Link>,
+        to: usize,
+        kind: StoreKind,
+        record: &StoreRecord,
+        chunk_bytes: u32,
+    ) -> RemoteStore {
         let ordinals = Ordinals { active: 1 << record.number, retained: 0 };
-        let create = || RemoteStore::new(link, LANE, record.number, ordinals, Some(chunk_bytes));
-        self.stores.borrow_mut().entry((to, record.number, record.joined)).or_insert_with(create).clone()
+        let create =
+            || RemoteStore::new(link, kind.lane_id(LANE), record.number, ordinals, Some(chunk_bytes));
+        self.stores
+            .borrow_mut()
+            .entry((to, kind, record.number, record.joined))
+            .or_insert_with(create)
+            .clone()
     }
 }
 

@@ -14,8 +14,8 @@ pub(super) const LARGE_SEGMENTS: Size = Size { nodes: 3, devices: 1, slots: 30, 
 /// A record size of which no read is a multiple.
 const WRITE_BYTES: usize = 100 << 10;
 
-pub(super) fn with_default_sizes(config: &mut LaneConfig) {
-    *config = LaneConfig::default();
+pub(super) fn with_default_sizes(config: &mut Setup) {
+    **config = LaneConfig::default();
     as_on_a_node(config);
 }
 
@@ -188,7 +188,7 @@ fn a_corrupt_source_is_not_copied() {
             lane.close().await.unwrap();
             [0, 1].into_iter().for_each(|node| cluster.crash(node));
             cluster.set_owner(2);
-            cluster.world.config.log.min_replicas = 1;
+            cluster.planner().set_min_replicas(1);
             let stores = cluster.clients();
             cluster.sleep(SHORT).await;
             let (env, coordinator) = (cluster.world.env(), cluster.coordinator(2));
@@ -205,7 +205,7 @@ fn segments_with_the_fewest_replicas_come_first() {
     script(3, as_on_a_node, |cluster| async move {
         let lane = cluster.create().await;
         let volume = lane.create_volume(VolumeId(Uuid::from_u128(9)), 1 << 20).await.unwrap();
-        cluster.set_min_replicas(&lane, 1);
+        cluster.set_min_replicas(&lane, 1).await;
         // Only the last segments lack 2 replicas.
         for (node, blocks) in [(2, 0..140), (1, 140..150)] {
             cluster.crash(node);
@@ -230,7 +230,7 @@ fn a_returning_node_receives_what_was_written_meanwhile_and_its_open_segments() 
     /// The log and its successor, map pages, checkpoints, and the checkpoints of the rebuild itself.
     const OPEN_SEGMENTS: u64 = 5;
     // The data fills half of each store, which is where compaction starts to write too.
-    let without_compaction = |config: &mut LaneConfig| {
+    let without_compaction = |config: &mut Setup| {
         as_on_a_node(config);
         config.free_share_min = 0;
     };

@@ -146,8 +146,8 @@ fn duplicate_of_a_checkpoint_is_used_after_a_raise() {
 #[test]
 fn next_checkpoint_does_not_pass_for_the_duplicate_of_a_corrupt_one() {
     let size = Size { slots: DISK_BYTES as u32 / THREE_NODES.slot_bytes, ..THREE_NODES };
-    let configure = |config: &mut LaneConfig| {
-        *config = config.across_nodes();
+    let configure = |config: &mut Setup| {
+        **config = config.across_nodes();
         (config.checkpoint_bytes, config.checkpoint_bytes_min) = (4096, 4096);
     };
     script_on(size, 2, configure, |cluster| async move {

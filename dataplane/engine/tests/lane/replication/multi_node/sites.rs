@@ -52,14 +52,14 @@ fn writes_need_the_other_site_until_it_is_declared_down() {
 
 #[test]
 fn recovery_needs_the_other_site_unless_the_minimum_is_one() {
-    script(2, as_on_a_node, |mut cluster| async move {
+    script(2, as_on_a_node, |cluster| async move {
         declare_live(&cluster, EAST.with(WEST));
         let lane = cluster.create().await;
         write(&lane, 0, 1).await.unwrap();
         lane.abandon().await;
         cluster.crash(2);
         assert!(matches!(cluster.open(Some(2)).await, Err(LaneError::Unavailable(_))));
-        cluster.world.config.log.min_replicas = 1;
+        cluster.planner().set_min_replicas(1);
         write(&cluster.open(Some(2)).await.unwrap(), 0, 2).await.unwrap();
     });
 }

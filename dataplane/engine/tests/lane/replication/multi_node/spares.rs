@@ -180,7 +180,7 @@ impl Cluster {
 
 #[test]
 fn spares_lose_nothing() {
-    let configure = |config: &mut LaneConfig| {
+    let configure = |config: &mut Setup| {
         as_on_a_node(config);
         config.log.needed_store_timeout = Some(Duration::from_secs(2));
     };
@@ -212,7 +212,7 @@ fn log_passes_over_a_spare_that_accepts_fences_but_no_chunks() {
 fn log_leaves_a_spare_that_is_or_becomes_full() {
     for (is_full_at_first, others) in [(true, &[D][..]), (true, &[]), (false, &[D]), (false, &[])] {
         script_on(FOUR_NODES, SEED, without_checkpoints, |cluster| async move {
-            cluster.control_state.permits_one_replica.set(others.is_empty());
+            cluster.planner().permit_one_replica(others.is_empty());
             let lane = cluster.create_with_spares_on(&[&[C], others].concat()).await;
             cluster.crash(B);
             if !is_full_at_first {
@@ -238,7 +238,7 @@ fn log_gets_a_spare_for_the_marker_of_a_checkpoint_that_hosts_wait_for() {
     for (log_bytes_max, step) in
         [24 << 10, 64 << 10].into_iter().flat_map(|max| (0..40).map(move |step| (max, step)))
     {
-        let configure = |config: &mut LaneConfig| {
+        let configure = |config: &mut Setup| {
             as_on_a_node(config);
             (config.checkpoint_bytes, config.checkpoint_bytes_max) = (16 << 10, log_bytes_max);
             // Only a full checkpoint throttles.
@@ -288,7 +288,7 @@ fn takeover_waits_for_a_slow_regular_store_if_only_spares_have_answered() {
 fn takeover_passes_over_a_full_spare() {
     for others in [&[D][..], &[]] {
         script_on(FOUR_NODES, SEED, without_checkpoints, |cluster| async move {
-            cluster.control_state.permits_one_replica.set(others.is_empty());
+            cluster.planner().permit_one_replica(others.is_empty());
             let lane = cluster.create_with_spares_on(&[&[C], others].concat()).await;
             cluster.crash(B);
             write(&lane, 1, 3).await.unwrap();
@@ -339,7 +339,7 @@ fn recovery_does_not_overlook_the_writes_of_an_abandoned_spare() {
         cluster.control_state.recover(Some(copy), 2);
         cluster.control_state.abandon_spares();
         cluster.control_state.spare_nodes.take();
-        cluster.control_state.permits_one_replica.set(true);
+        cluster.planner().permit_one_replica(true);
         [B, C].into_iter().for_each(|at| cluster.restart(at));
         cluster.set_owner(B);
         let refusal = cluster.open_on(2, Some(A)).await.err();

@@ -1,9 +1,7 @@
-//! The faults of [`Cluster::live`] on four nodes, with the erasure code 2+2. Node i is the home of shard i. The first three
-//! nodes also have the replicas of the log.
+//! The faults of [`Cluster::live`] on four nodes, with the erasure code 2+2. Each node has a store for shards, and the
+//! first three also have the replicas of the log.
 
-use ashlar_engine::chunks::Ordinals;
-use ashlar_engine::remote::RemoteStore;
-use ashlar_engine::stripe::{Code, ShardStore};
+use ashlar_engine::stripe::Code;
 
 use super::endings::Ending;
 use super::*;
@@ -14,18 +12,8 @@ impl Cluster {
     fn with_erasure_code(mut self) -> Self {
         self.world.codes = Code::new(2, 2).into_iter().collect();
         self.world.code.set(Some(self.world.codes[0]));
+        self.planner().of(StoreKind::Shards).set_replica_count(4);
         self
-    }
-
-    /// Returns the stores for shards as the owner reaches them. There are none without an erasure code.
-    pub(super) fn shard_stores(&self) -> Vec<ShardStore<Store>> {
-        let on_node = |at: usize| {
-            let chunk_bytes = self.info.get().expect("they are formatted").chunk_bytes;
-            let indexes = Ordinals { active: 1 << at, retained: 0 };
-            let store = RemoteStore::new(&self.link(at), LANE.shards(), 0, indexes, Some(chunk_bytes));
-            ShardStore { store: store.into(), indexes, has_replica: at < 3 }
-        };
-        (0..self.world.code.get().map_or(0, |code| code.shards())).map(on_node).collect()
     }
 
     /// Marks which kinds of stripes a takeover has found.
@@ -40,7 +28,7 @@ impl Cluster {
     }
 
     /// Creates the lane, and writes until it has committed a stripe.
-    async fn create_with_stripes(&self) -> SimLane {
+    pub(super) async fn create_with_stripes(&self) -> SimLane {
         let lane = self.create().await;
         while self.control_state.auditor.nodes_of_lists().iter().all(|list| list.needed == 1) {
             self.wait_idle(&self.work(&lane)).await;
@@ -55,10 +43,10 @@ fn simulate_encoded<F: Future<Output = ()> + 'static>(
     seed: u64,
     profile: Profile,
     marks: &mut Marks,
-    configure: impl FnOnce(&mut LaneConfig),
+    configure: impl FnOnce(&mut Setup),
     body: impl FnOnce(Cluster) -> F,
 ) -> Result<u64, Failure> {
-    let configure = |config: &mut LaneConfig| {
+    let configure = |config: &mut Setup| {
         // The hosts overwrite their few blocks so often that no segment stays nearly full.
         config.encode_live_percent_min = 1;
         configure(config);
@@ -94,7 +82,7 @@ fn stripes_survive_each_ending() {
 
 #[test]
 fn listing_an_unsealed_parity_shard_is_detected() {
-    let plant = |config: &mut LaneConfig| config.planted.free_before_parity = true;
+    let plant = |config: &mut Setup| config.planted.free_before_parity = true;
     let body = |cluster: Cluster| async move { drop(cluster.create_with_stripes().await) };
     let result = simulate_encoded(0, Profile::fault_free(), &mut Marks::default(), plant, body);
     assert_violates(&result.expect_err("the planted bug is detected"), 1, "before it is durable");

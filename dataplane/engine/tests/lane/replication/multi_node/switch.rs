@@ -25,7 +25,7 @@ pub const SEED: u64 = 1;
 const TRACED: u8 = 0xA7;
 
 /// Configures a minimum of 2 replicas, and keeps the writes of a test in the log.
-pub fn without_checkpoints(config: &mut LaneConfig) {
+pub fn without_checkpoints(config: &mut Setup) {
     as_on_a_node(config);
     config.checkpoint_bytes = 32 << 20;
     config.checkpoint_bytes_max = 32 << 20;
@@ -37,7 +37,7 @@ fn failure_with<F: Future<Output = ()> + 'static>(
     planted: Planted,
     body: impl FnOnce(Cluster) -> F,
 ) -> Failure {
-    let configure = |config: &mut LaneConfig| {
+    let configure = |config: &mut Setup| {
         without_checkpoints(config);
         config.log.planted = planted;
     };
@@ -103,7 +103,7 @@ impl Cluster {
 
     /// Creates a lane on A and B that may continue on one of them, and fills block 0 with 1.
     pub async fn create_pair(&self) -> SimLane {
-        self.control_state.permits_one_replica.set(true);
+        self.planner().permit_one_replica(true);
         let lane = self.create_on(2).await;
         write(&lane, 0, 1).await.unwrap();
         lane

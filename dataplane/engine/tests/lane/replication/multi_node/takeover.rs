@@ -321,7 +321,7 @@ fn idle_lane_deletes_the_chunk_of_a_create_whose_response_was_lost() {
 
 #[test]
 fn takeover_of_a_large_lane_lists_on_demand_and_survives_the_loss_of_a_store() {
-    let configure = |config: &mut LaneConfig| {
+    let configure = |config: &mut Setup| {
         as_on_a_node(config);
         (config.table_bytes_max, config.recent_segments, config.free_share_min) = (100, 0, 0);
     };

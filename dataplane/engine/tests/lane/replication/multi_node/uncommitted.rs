@@ -11,7 +11,7 @@ use super::*;
 
 #[test]
 fn clones_and_restores_wait_for_the_commit_of_their_snapshot() {
-    let configure = |config: &mut LaneConfig| config.free_share_min = 0;
+    let configure = |config: &mut Setup| config.free_share_min = 0;
     script(1, configure, |mut cluster| async move {
         let lane = cluster.create().await;
         write(&lane, 0, 1).await.unwrap();

@@ -8,7 +8,7 @@ use ashlar_engine::format::applied::Position;
 use ashlar_engine::format::checkpoint::{Checkpoint, CheckpointAddress, SegmentRecord};
 use ashlar_engine::format::lane_record::{LaneRecord, Root, Run, RunEnd};
 use ashlar_engine::format::record::Record;
-use ashlar_engine::format::stripe::StripeRecord;
+use ashlar_engine::format::stripe::{StripeRecord, StripeSource};
 use ashlar_engine::ids::{ChunkId, CreationNumber, SegmentId, SegmentKind};
 
 use super::disks::{Scan, Stored};
@@ -36,8 +36,10 @@ impl List {
     }
 
     fn of_entry(entry: &SegmentRecord) -> Self {
-        if let Some(stripe) = entry.stripe.as_ref().map(|source| &source.stripe) {
-            let id = |(index, creation)| ChunkId::shard(LANE.shards(), stripe.number, index, creation);
+        if let Some(StripeSource { stripe, stores, .. }) = &entry.stripe {
+            let id = |(index, creation)| {
+                ChunkId::shard(LANE.shards(), stripe.number, index, stores[usize::from(index)], creation)
+            };
             let shards = Self::new(stripe.number, entry.chunks.iter().map(id).collect(), stripe.length);
             return Self { stripe: Some(Arc::clone(stripe)), ..shards };
         }
@@ -76,7 +78,7 @@ impl List {
         if let Some(stripe) = &self.stripe {
             for shard in chunks {
                 let (id, bytes) = (shard.id(), scan.read_stored(shard, 0, length as usize));
-                if data_checksum(0, &bytes) != stripe.checksums[usize::from(id.ordinal)] {
+                if data_checksum(0, &bytes) != stripe.checksums[usize::from(id.shard_index())] {
                     return Err(format!("{id:?} does not have the checksum that its stripe records"));
                 }
                 verified.insert(id, length);

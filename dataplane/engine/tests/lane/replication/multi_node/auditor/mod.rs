@@ -27,7 +27,7 @@ use self::disks::{Disks, Scan};
 use self::lists::{List, Table};
 use self::writes::Writes;
 use crate::harness::cold_start::place_of;
-use crate::harness::world::World;
+use crate::harness::world::{LANE, World};
 
 thread_local! {
     /// The auditor of the simulation that runs on this thread.
@@ -188,10 +188,10 @@ impl Auditor {
     }
 
     /// Checks that the lane needs no chunk of the store `number`, whose node is about to delete them all.
-    pub fn check_release(&self, number: u8) {
+    pub fn check_release(&self, kind: ashlar_engine::layout::StoreKind, number: u8) {
         self.read_runs(&self.disks.scan());
         if let Some(id) =
-            self.listed().iter().find(|id| id.kind != SegmentKind::Shard && id.ordinal == number)
+            self.listed().iter().find(|id| id.lane == kind.lane_id(LANE) && id.ordinal == number)
         {
             self.fail(5, format!("store {number} is released while the committed lane record lists {id:?}"));
         }
