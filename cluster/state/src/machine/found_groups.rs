@@ -49,15 +49,15 @@ impl State {
         };
         let stored = self.catalog.volumes_of(name).take(CANDIDATES_MAX).filter(|it| it.failure.is_none());
 
-        let mut length = description.encode().len();
+        let mut length = to_json(&description).len();
         for volume in stored.map(|volume| self.describe_volume(volume)) {
             length += to_json(&volume).len() + ",".len();
-            if length > DESCRIPTION_BYTES_MAX {
+            if length > DESCRIPTION_BYTES_MAX && !description.volumes.is_empty() {
                 break;
             }
             description.volumes.push(volume);
         }
-        description.is_valid().then_some(description)
+        (description.is_valid() && description.encode().len() <= DESCRIPTION_BYTES_MAX).then_some(description)
     }
 
     fn describe_volume(&self, volume: &Volume) -> VolumeDescription {

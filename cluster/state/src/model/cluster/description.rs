@@ -14,6 +14,12 @@ use crate::{
 /// Maximum length of an encoded [`DescribedGroup`], in bytes. A slot header has no space for more.
 pub const DESCRIPTION_BYTES_MAX: usize = 3560;
 
+/// Maximum length of the JSON of a [`DescribedGroup`], in bytes. It suffices for two layouts with all their stores.
+const TEXT_BYTES_MAX: usize = 32 << 10;
+
+/// The zstd level for the description of a wide group.
+const COMPRESSION_LEVEL: i32 = 9;
+
 /// What a recovery needs to list a group that its state lacks. The lanes themselves list the snapshots, and the volumes
 /// that do not fit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,16 +75,30 @@ impl DescribedGroup {
         self.volumes.len()
     }
 
-    /// Returns the serialized form.
+    /// Returns the serialized form. That is JSON, which is compressed with zstd if it exceeds [`DESCRIPTION_BYTES_MAX`], as
+    /// it does for a group on more than about 30 nodes.
     #[inline(never)]
     pub fn encode(&self) -> Vec<u8> {
-        to_json(self)
+        let text = to_json(self);
+        if text.len() <= DESCRIPTION_BYTES_MAX {
+            return text;
+        }
+        let mut compressed = vec![0; zstd_safe::compress_bound(text.len())];
+        let length = zstd_safe::compress(&mut compressed[..], &text, COMPRESSION_LEVEL);
+        compressed.truncate(length.expect("the buffer has the size that zstd asks for"));
+        compressed
     }
 
     /// Decodes the description that a device has for `lane`. Returns `None` unless it is one of that lane's group.
     #[inline(never)]
     pub fn decode(bytes: &[u8], lane: GroupId) -> Option<Self> {
-        let description: Self = from_json(bytes).ok()?;
+        let description: Self = if bytes.starts_with(b"{") {
+            from_json(bytes).ok()?
+        } else {
+            let mut text = vec![0; TEXT_BYTES_MAX];
+            let length = zstd_safe::decompress(&mut text[..], bytes).ok()?;
+            from_json(&text[..length]).ok()?
+        };
         (description.is_valid() && description.group.lanes().any(|it| it == lane)).then_some(description)
     }
 
@@ -94,7 +114,8 @@ impl DescribedGroup {
             && group.is_encrypted() == group.master_key().is_some()
             && group.described_part(Some).as_ref() == Some(group)
             && !self.volumes.is_empty()
-            && self.encode().len() <= DESCRIPTION_BYTES_MAX
+            // All nodes must agree on this rule, so it does not depend on the output of a compressor.
+ && to_json(self).len() <= TEXT_BYTES_MAX
     }
 }
 

@@ -240,3 +240,21 @@ fn stripes_get_a_copyset_for_each_spread_size_and_a_loss_concerns_only_some() {
     let settings = PlannerSettings { balance: false, ..PlannerSettings::default() };
     assert_eq!(world.state.forecast_with(&Scenario::Lose(lost), &settings).unwrap().bytes, 300 * GIB);
 }
+
+#[test]
+fn the_description_of_the_widest_group_fits_into_a_slot_header() {
+    let mut world = World::of(&[100_000; 60]);
+    world.run(create("4+2", "node"));
+    world
+        .report("db", GroupUsage { bytes: 30_000 * GIB, shard_bytes: 30_000 * GIB, ..GroupUsage::default() });
+    world.settle();
+    let group = world.group("db");
+    assert!(group.layouts().iter().all(|layout| layout.regular().count() >= 45), "{group:?}");
+    let mut description = world.state.describe_group(&name("db"), group).unwrap();
+    // The UUIDs of real nodes cannot be compressed.
+    description.nodes.iter_mut().for_each(|(node, uuid)| *uuid = id_of(&node.to_string()));
+    let encoded = description.encode();
+    assert!(encoded.len() <= DESCRIPTION_BYTES_MAX, "{} bytes", encoded.len());
+    assert_eq!(DescribedGroup::decode(&encoded, group.id), Some(description));
+    assert_eq!(DescribedGroup::decode(&encoded[..encoded.len() - 1], group.id), None);
+}
