@@ -500,3 +500,28 @@ pub(crate) fn revision_of<T: Hash>(values: impl IntoIterator<Item = T>) -> u64 {
 pub(crate) async fn heap_buffer(len: usize) -> BufMut {
     BufPool::on_heap(PoolPlan { limits: [1; 5] }).alloc(len).await
 }
+
+/// A store is short of space once no more than one of this many slots is free. New segments then prefer a copyset without
+/// that store, and leave the rest of its space to the lanes that have no other copyset.
+const SHORT_OF_SPACE_DIVISOR: u32 = 8;
+
+/// How much space some stores have for new chunks. More is greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Space {
+    /// A store is short of space. The value is the number of free slots in the fullest store.
+    Short(u32),
+    Ample,
+}
+
+impl Space {
+    /// Returns the space of the stores with these `infos`.
+    pub fn of(infos: impl Iterator<Item = StoreInfo>) -> Self {
+        let (mut is_short, mut free) = (false, u32::MAX);
+        for info in infos {
+            is_short |= info.free <= info.slots / SHORT_OF_SPACE_DIVISOR;
+            free = free.min(info.free);
+        }
+        if is_short { Self::Short(free) } else { Self::Ample }
+    }
+}
+

@@ -13,7 +13,6 @@ use ashlar_env::{Clock, Instant};
 use super::{ByLocality, Segments, Sites, Timer};
 use crate::chunks::{Chunks, StoreError, StoreInfo, timeout_error};
 use crate::ids::{SegmentId, StoreSet};
-use crate::log::LogConfig;
 use crate::timeout::pause_tolerant_sleep;
 
 /// An operation on one store.
@@ -25,9 +24,18 @@ const DOUBLINGS_MAX: u32 = 3;
 /// The time after which one timeout for lag is forgotten.
 const TIMEOUT_MEMORY: Duration = Duration::from_secs(30);
 
-/// The timeouts of a lane's operations on its stores.
+/// How long a lane waits for its stores. The fields are those of [`LogConfig`](crate::log::LogConfig).
+#[derive(Clone, Copy)]
+pub(crate) struct StoreTimeouts {
+    pub response: Duration,
+    pub lag: Option<Duration>,
+    pub needed_store: Option<Duration>,
+    pub last_store: Option<Duration>,
+}
+
+/// The timeouts of a lane's operations on its stores, with its clock.
 pub(super) struct Timeouts {
-    config: ByLocality<LogConfig>,
+    config: ByLocality<StoreTimeouts>,
     sleep: Box<dyn Fn(Duration) -> Timer>,
     now: Box<dyn Fn() -> Instant>,
     /// The number of recent timeouts for lag at the time of the last one, and that time.
@@ -146,11 +154,12 @@ impl<C: Chunks> Segments<C> {
         with_deadline(is_absent, self.store(fullest).request_gc(self.lane())).await.unwrap_or(true)
     }
 
-    /// Gives the lane the timeouts of `config`. Without them, it waits for its stores indefinitely.
-    pub(crate) fn set_timeouts(&self, clock: impl Clock + Clone + 'static, config: LogConfig) {
+    /// Sets the timeouts for the time in which all stores are `local`, and for that in which one is `remote`. Without them, the
+    /// lane waits for its stores indefinitely.
+    pub(crate) fn set_timeouts(&self, clock: impl Clock + Clone + 'static, local: StoreTimeouts, remote: StoreTimeouts) {
         let (lags, reader) = (Cell::new((0, clock.now())), clock.clone());
         let timeouts = Timeouts {
-            config: self.by_locality(config, config.with_remote_store()),
+            config: self.by_locality(local, remote),
             sleep: Box::new(move |time| Box::pin(pause_tolerant_sleep(clock.clone(), time))),
             now: Box::new(move || reader.now()),
             lags,
@@ -159,7 +168,7 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Returns the timeout that `select` takes from the lane's configuration, if there is one.
-    fn timeout(&self, select: impl FnOnce(&LogConfig) -> Option<Duration>) -> Option<Duration> {
+    fn timeout(&self, select: impl FnOnce(&StoreTimeouts) -> Option<Duration>) -> Option<Duration> {
         select(&self.inner.timeouts.get()?.config)
     }
 
@@ -175,19 +184,19 @@ impl<C: Chunks> Segments<C> {
     pub(crate) fn timer(&self) -> Timer {
         match self.is_replicated() {
             true => self.divided_timer(1),
-            false => self.timer_for(self.timeout(|config| config.last_store_timeout)),
+            false => self.timer_for(self.timeout(|config| config.last_store)),
         }
     }
 
     /// Returns a timer for the store timeout divided by `divisor`. A store that has not responded within that timeout is
     /// treated as failed, provided that another store has responded.
     pub(super) fn divided_timer(&self, divisor: u32) -> Timer {
-        self.timer_for(self.timeout(|config| Some(config.response_timeout / divisor)))
+        self.timer_for(self.timeout(|config| Some(config.response / divisor)))
     }
 
     /// Records that the log has left a store behind for lagging.
     pub(crate) fn note_lag(&self) {
-        if let Some(timeouts) = self.inner.timeouts.get().filter(|it| it.config.lag_timeout.is_some()) {
+        if let Some(timeouts) = self.inner.timeouts.get().filter(|it| it.config.lag.is_some()) {
             timeouts.lags.set(((timeouts.recent_lags() + 1).min(DOUBLINGS_MAX + 1), (timeouts.now)()));
         }
     }
@@ -197,13 +206,13 @@ impl<C: Chunks> Segments<C> {
     /// The factor doubles with each recent timeout after the first. An overloaded store returns at once, and each cycle
     /// costs new segments and a rebuild, which add to the load.
     pub(crate) fn lag_factor(&self) -> u32 {
-        let timeouts = self.inner.timeouts.get().filter(|it| it.config.lag_timeout.is_some());
+        let timeouts = self.inner.timeouts.get().filter(|it| it.config.lag.is_some());
         timeouts.map_or(1, |it| 1 << it.recent_lags().saturating_sub(1))
     }
 
     /// Returns a timer for the lag timeout divided by `divisor`, if the lane has a lag timeout.
     pub(super) fn lag_timer(&self, divisor: u32) -> Option<Timer> {
-        let time = self.timeout(|config| config.lag_timeout)?;
+        let time = self.timeout(|config| config.lag)?;
         Some(self.timer_for(Some(time * self.lag_factor() / divisor)))
     }
 
@@ -239,7 +248,7 @@ impl<C: Chunks> Segments<C> {
         });
         let given_up = async {
             holds(|| has_success.get()).await;
-            self.timer_for(self.timeout(|config| config.needed_store_timeout)).await;
+            self.timer_for(self.timeout(|config| config.needed_store)).await;
         };
         let deadline = async { _ = with_deadline(deadline, given_up).await };
         let results = self.join_with_lag(lag, deadline, operations).await;
@@ -279,7 +288,7 @@ impl<C: Chunks> Segments<C> {
                 lag.await;
             };
             with_deadline(deadline, lagging).await;
-            let may_lack_all = self.timeout(|config| config.last_store_timeout).is_some();
+            let may_lack_all = self.timeout(|config| config.last_store).is_some();
             holds(|| may_lack_all || results.borrow().iter().any(Option::is_some)).await;
         };
         with_deadline(expiry, all).await;

@@ -10,7 +10,7 @@
 use std::cmp::Reverse;
 
 use super::Segments;
-use crate::chunks::{Chunks, StoreError, StoreInfo};
+use crate::chunks::{Space, Chunks, StoreError, StoreInfo};
 use crate::ids::{CreationNumber, SegmentId, StoreSet};
 use crate::segment::ReplicaError;
 use crate::uncommitted::ListChange;
@@ -18,30 +18,6 @@ use crate::uncommitted::ListChange;
 /// A spare is full once no more than one of this many slots is free. The rest of its space is left to the groups that have
 /// a regular store on its node.
 const FULL_SPARE_DIVISOR: u32 = 128;
-
-/// A store is short of space once no more than one of this many slots is free. New segments then prefer a copyset without
-/// that store, and leave the rest of its space to the lanes that have no other copyset.
-const SHORT_OF_SPACE_DIVISOR: u32 = 8;
-
-/// How much space some stores have for new chunks. More is greater.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Space {
-    /// A store is short of space. The value is the number of free slots in the fullest store.
-    Short(u32),
-    Ample,
-}
-
-impl Space {
-    /// Returns the space of the stores with these `infos`.
-    pub fn of(infos: impl Iterator<Item = StoreInfo>) -> Self {
-        let (mut is_short, mut free) = (false, u32::MAX);
-        for info in infos {
-            is_short |= info.free <= info.slots / SHORT_OF_SPACE_DIVISOR;
-            free = free.min(info.free);
-        }
-        if is_short { Self::Short(free) } else { Self::Ample }
-    }
-}
 
 impl<C: Chunks> Segments<C> {
     /// Returns the stores for a new segment: those of the best copyset that have a device, and as many other stores as it

@@ -8,9 +8,8 @@ use std::cmp::Reverse;
 
 use super::stores::ShardStores;
 use super::{Code, Shard, Stripe, Stripes};
-use crate::chunks::{Chunk, Chunks, StoreInfo};
+use crate::chunks::{Chunk, Chunks, Space, StoreInfo};
 use crate::ids::StoreSet;
-use crate::segment::Space;
 
 /// The stores for a new stripe.
 #[derive(Clone, Copy)]
