@@ -157,7 +157,7 @@ fn an_operator_moves_pins_and_retires_and_the_cluster_heals() {
 }
 
 #[test]
-fn a_drain_and_a_heal_leave_the_group_open() {
+fn a_drain_a_heal_and_changes_of_the_replica_count_leave_the_group_open() {
     let mut bed = Testbed::new(Duration::from_secs(1));
     for name in ["a", "b", "c"] {
         bed.join(name, ALL_ROLES, 1024);
@@ -173,11 +173,23 @@ fn a_drain_and_a_heal_leave_the_group_open() {
     let before = openings(&bed);
     assert!(before > 0, "the log does not show when a group is opened");
 
-    run(bed.api(), "node drain b");
-    bed.wait_until_settled("b is drained", |bed| has_no_replicas(bed, "b"));
+    // With 1 replica, all data is on the owner, and the lanes have the timeouts of a single node.
+    for replicas in [4, 1, 3] {
+        run_eventually(bed.api(), &format!("group set v0 --replicas {replicas} --yes"));
+        bed.wait_until_settled("the replica count has changed", |bed| {
+            let nodes = bed.api().client.nodes().unwrap().nodes;
+            nodes.iter().filter(|node| node.replicas > 0).count() == replicas
+        });
+        bed.verify_load();
+    }
+    let other_replica_node = |bed: &Testbed| {
+        bed.api().client.group("v0").unwrap().replica_nodes.into_iter().find(|node| node != "a").unwrap()
+    };
+    let drained = other_replica_node(&bed);
+    run(bed.api(), &format!("node drain {drained}"));
+    bed.wait_until_settled("the node is drained", |bed| has_no_replicas(bed, &drained));
     bed.verify_load();
-    let replica_nodes = bed.api().client.group("v0").unwrap().replica_nodes;
-    let lost = replica_nodes.into_iter().find(|node| node != "a").unwrap();
+    let lost = other_replica_node(&bed);
     bed.kill(&lost);
     bed.wait_until_settled("the lost node is replaced", |bed| has_no_replicas(bed, &lost));
     assert_eq!(openings(&bed), before, "{}", bed.api().log());

@@ -51,7 +51,6 @@ fn a_mirrored_node_grows_into_a_cluster_and_back_under_load() {
         run_eventually(&b, line);
         load.wait_for_hosts(20, TIMEOUT).unwrap();
         wait_until_rebuilt(&b, &load);
-        // A group that becomes confined to one node is reopened, which would end a check.
         b.wait_until("the replicas have moved", || {
             let group = b.client.group("db").unwrap();
             group.replica_nodes == nodes && group.draining_nodes.is_empty()

@@ -258,7 +258,7 @@ fn assert_no_orphans(nodes: &[(String, NodeDir)]) {
             let lane = GroupId(u64::from_str_radix(segment.split('/').next().unwrap(), 16).unwrap());
             let number = line
                 .split(", ")
-                .find_map(|part| part.strip_prefix("replica ")?.split(' ').next()?.parse::<u8>().ok());
+                .find_map(|part| part.strip_prefix("store ")?.split(' ').next()?.parse::<u8>().ok());
             let number = number.unwrap();
             let expected = layout_of(lane).and_then(|layout| layout.regular_store(node));
             assert_eq!(expected.map(|store| store.number), Some(number), "an orphan on node {name}: {line}");

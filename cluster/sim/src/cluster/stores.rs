@@ -240,6 +240,50 @@ pub fn wide_group(test: &str, seed: u64) -> Measured {
     })
 }
 
+/// Writes several times `placement.spread_size` to a 2+1 group on 7 nodes, and then destroys one of them. Stripes must be on
+/// several copysets, and the lost shards must be rebuilt while the group stays open. The data must then survive another loss.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn wide_stripes(test: &str, seed: u64) -> Measured {
+    const SPREAD_BYTES: u64 = 2 << 20;
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        (group.erasure_code, group.is_thin) = ("2+1".parse().ok(), true);
+        for node in nodes {
+            (node.repair.grace, node.placement.rebalance) = (Duration::from_secs(2), false);
+            (node.placement.spread_size, node.lanes.checkpoint_bytes) = (Bytes::new(SPREAD_BYTES), 512 << 10);
+        }
+    };
+    run_adjusted(test, seed, 7, Planted::default(), adjust, async move |script| {
+        let (bed, owner, epoch) = (&script.bed, script.owner(), script.group().epoch);
+        let mut filler = script.filler(3 * SPREAD_BYTES).await;
+        let copysets = || script.group().shard_layout.copysets.len();
+        bed.in_time("gaining copysets", bed.wait_until(|| copysets() >= 3)).await;
+        filler.append(2 * SPREAD_BYTES, Duration::ZERO).await;
+        let is_spread =
+            || script.group().usage.further_shard_bytes.iter().filter(|bytes| **bytes > 0).count() >= 2;
+        bed.in_time("spreading the stripes", bed.wait_until(is_spread)).await;
+
+        // A takeover would start another epoch, so the leader stays.
+        let (leader, layout) = (bed.leader().await.map(|it| it.id), script.group().shard_layout);
+        let candidates = layout.copyset_nodes(1).filter_map(|node| bed.machine_of(node));
+        let lost =
+            candidates.filter(|it| it.id != owner.id && Some(it.id) != leader).last().expect("there are 3");
+        let (node, probes) = (node_of(&lost), script.probes(&[Rc::clone(&owner)]).await);
+        lost.crash(Crash::Power);
+        let gap = probes
+            .during(bed.in_time("the heal", bed.wait_until(|| !script.group().is_stored_on(node))))
+            .await;
+        script.ensure("epochs", script.group().epoch == epoch, "the group was opened again").await;
+        lost.start();
+        await_empty(script, &lost).await;
+        await_exact_chunks(bed).await;
+        script.all_but(&[owner, lost]).remove(0).crash(Crash::Power);
+        filler.verify().await;
+        gap
+    })
+}
+
 /// Replaces a node that is down, and crashes the owner around its report that the store is vacated: for odd seeds when
 /// the copies are complete, and for even ones when the first node has applied the report. The node must delete its chunks
 /// when it returns.

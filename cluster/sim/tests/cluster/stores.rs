@@ -39,6 +39,11 @@ fn stores_are_healed_without_a_new_epoch() {
 }
 
 #[test]
+fn stores_of_shards_spread_and_heal_in_an_open_group() {
+    assert_pair_within(Duration::from_secs(3), |seed| stores::wide_stripes("stores_of_shards_spread", seed));
+}
+
+#[test]
 fn stores_of_a_large_group_spread_over_all_nodes() {
     assert_pair_within(Duration::from_millis(300), |seed| {
         stores::wide_group("stores_of_a_large_group", seed)
