@@ -25,6 +25,9 @@ const RETENTION: Duration = Duration::from_secs(60);
 /// How long an operation waits for a gateway to acknowledge its notices. It is shorter than a failover.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the connection to a gateway outlasts a notice. That covers a burst, such as the fencing of a host on many volumes.
+/// Each notice goes to all gateways, and an open connection costs keepalives and probes.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The other nodes whose hosts may use the volumes of an owner.
 pub trait Gateways<E>: 'static {
@@ -114,7 +117,9 @@ impl<E: Env> NoticeLog<E> {
         let mut former = std::mem::take(&mut *recipients);
         let connect = |node| {
             let (position, is_silent) = (self.end.clone(), Cell::new(false));
-            Some(Rc::new(Recipient { node, client: gateways.connect(node)?, position, is_silent }))
+            let client = gateways.connect(node)?;
+            client.set_unused_timeout(UNUSED_TIMEOUT);
+            Some(Rc::new(Recipient { node, client, position, is_silent }))
         };
         let present = |node| Some((node, former.remove(&node).or_else(|| connect(node))?));
         recipients.extend(gateways.nodes().into_iter().filter_map(present));

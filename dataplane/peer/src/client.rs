@@ -73,6 +73,7 @@ struct Inner<E> {
     encryption: Encryption,
     addresses: RefCell<Vec<SocketAddr>>,
     calls: Rc<Calls>,
+    unused_timeout: Cell<Duration>,
     /// `None` while the client is unused, and then until its first attempt ends.
     status: RefCell<Option<Result<ConnectionInfo, ConnectionError>>>,
     status_changed: WaitList,
@@ -95,6 +96,7 @@ impl<E: Env> Client<E> {
             encryption,
             addresses: RefCell::new(addresses.into()),
             calls: Rc::new(Calls::new(shared.planted.get())),
+            unused_timeout: Cell::new(shared.config.unused_timeout),
             status: RefCell::default(),
             status_changed: WaitList::default(),
             is_dropped: Cell::new(false),
@@ -133,6 +135,11 @@ impl<E: Env> Client<E> {
     /// Counts as a use of the client, which therefore opens or keeps its connection without a call.
     pub fn keep_connected(&self) {
         self.inner.calls.mark_used(self.inner.shared.env.now());
+    }
+
+    /// Replaces [`Config::unused_timeout`](crate::Config::unused_timeout) for this client.
+    pub fn set_unused_timeout(&self, timeout: Duration) {
+        self.inner.unused_timeout.set(timeout);
     }
 
     /// Returns the current connection or the most recent failure. Returns `None` while the client is unused, and then
@@ -174,13 +181,13 @@ impl<E: Env> Inner<E> {
             let usage = config.routes.begin_use(self.peer);
             // This needs no timer of its own. A connection wakes the task at each keepalive tick, and without a connection
             // the task polls the route.
-            let unused = polled_until(|| self.calls.is_unused(env, config.unused_timeout));
+            let unused = polled_until(|| self.calls.is_unused(env, self.unused_timeout.get()));
             // Boxed, so that an unused client does not keep the memory of a connection.
             race(unused, Box::pin(self.stay_connected())).await;
             drop(usage);
             self.status.take();
             self.status_changed.notify();
-            self.calls.used(env, config.unused_timeout).await;
+            self.calls.used(env, self.unused_timeout.get()).await;
         }
     }
 

@@ -405,6 +405,19 @@ fn a_notice_reaches_every_node_once() {
 }
 
 #[test]
+fn the_connections_for_a_notice_close_within_seconds() {
+    run(async |control, env, [owner, acting, other]| {
+        owner.owner.serve(real(&owner.env), 1);
+        owner.owner.set_gateways(OtherNodes(owner.clients.clone()));
+        let reset = Operation::ReserveNexus(NexusAction::ResetUnit.into());
+        acting.forwarded.execute(issuer(1, 1), reset).await.unwrap();
+        let connected = control.connection_count(other.env.node());
+        sleep(&env, ms(3_000)).await;
+        assert_eq!(control.connection_count(other.env.node()), connected - 1);
+    });
+}
+
+#[test]
 fn a_notice_whose_reply_is_lost_is_not_delivered_again() {
     run(async |control, env, [owner, acting, other]| {
         owner.owner.serve(real(&owner.env), 1);
