@@ -246,6 +246,12 @@ impl<E: Env, M: Machine> Member<E, M> {
         self.reachability(node).is_ok()
     }
 
+    /// Returns true if `node` is a member to which this node has no standing connection. Every voter has one.
+    #[must_use]
+    pub fn is_unprobed(&self, node: NodeId) -> bool {
+        self.peers.as_ref().is_some_and(|peers| peers.is_unprobed(node))
+    }
+
     /// Returns the current state for [`Start::Restore`]. It contains the authority's key.
     ///
     /// # Errors

@@ -199,7 +199,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
     pub fn reachability(&self, node: NodeId) -> Option<Result<(), String>> {
         let peers = self.peers.borrow();
         let peer = peers.get(&node);
-        if !self.unprobed.borrow().contains(&node) {
+        if !self.is_unprobed(node) {
             return peer.map(|peer| peer.reachability.clone());
         }
         if let Some(connection) = peer.and_then(|peer| peer.calls.status()) {
@@ -213,6 +213,10 @@ impl<E: Env, M: Machine> Peers<E, M> {
             (true, false) => Err("it has no lease".to_owned()),
             (false, _) => Err("this node has no leader, and no connection to that node".to_owned()),
         })
+    }
+
+    pub fn is_unprobed(&self, node: NodeId) -> bool {
+        self.unprobed.borrow().contains(&node)
     }
 
     pub async fn call(&self, to: NodeId, request: &[u8], deadline: Instant) -> Result<Vec<u8>, CallError> {
@@ -367,7 +371,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
             self.driver.wait_for(|| (!self.is_alone()).then_some(())).await;
             self.choose_unprobed(round);
             let mut probed = self.known_nodes();
-            probed.retain(|node| !self.unprobed.borrow().contains(node));
+            probed.retain(|node| !self.is_unprobed(*node));
             let needs_roster = self.gate.take_has_refused_unknown();
             for node in probed {
                 if needs_roster {
@@ -410,7 +414,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
         };
         let mut addresses = self.addresses(node, process);
         // The handshake shows which node is at a seed. The silence of an unprobed member means nothing.
-        if is_silent && !self.unprobed.borrow().contains(&node) {
+        if is_silent && !self.is_unprobed(node) {
             let mut seeds = self.unclaimed_seeds();
             seeds.retain(|seed| !addresses.contains(seed));
             addresses.append(&mut seeds);

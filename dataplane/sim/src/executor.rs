@@ -6,6 +6,7 @@
 
 use std::any::Any;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::ops::Range;
@@ -613,10 +614,10 @@ impl Control {
         self.world.net.borrow().open_sides(node)
     }
 
-    /// Returns the number of times that `node` has sent bytes on a TCP connection, over all its restarts.
+    /// Returns the number of times that `node` has sent bytes on a TCP connection since the previous call, by receiver.
     #[must_use]
-    pub fn send_count(&self, node: NodeId) -> u64 {
-        self.world.net.borrow().sends.get(&node).copied().unwrap_or(0)
+    pub fn take_send_counts(&self, node: NodeId) -> BTreeMap<NodeId, u64> {
+        self.world.net.borrow_mut().sends.remove(&node).unwrap_or_default()
     }
 
     /// Returns a generator for the test's own decisions, derived from the seed and `label`.

@@ -7,7 +7,6 @@ use super::peer::Peers;
 use super::{IoReport, Live, LiveStorage, Scope};
 use ashlar_api::{Finding, bound_findings};
 use ashlar_env::Env;
-use ashlar_env::join::join;
 use ashlar_state::{GroupId, NodeId, NodeRole, State};
 
 /// Returns the report of the nodes that `scope` concerns. The fields that describe a single node, such as
@@ -15,8 +14,7 @@ use ashlar_state::{GroupId, NodeId, NodeRole, State};
 pub(super) async fn gather<E: Env>(peers: &Peers<'_, E>, state: &State, scope: &Scope) -> Live {
     let local = state.local_node();
     let nodes = responsible_nodes(state, scope);
-    let responses = join(nodes.iter().map(|node| peers.ask(*node, Request::Live(scope.clone())))).await;
-    let mut reports: Vec<_> = nodes.into_iter().zip(responses).collect();
+    let mut reports = Vec::from_iter(peers.ask_all(nodes, Request::Live(scope.clone())).await);
     reports.sort_by_key(|(node, _)| *node != local);
     let mut total = Live::default();
     for (node, response) in reports {

@@ -5,12 +5,16 @@
 //!
 //! Block data is not encoded. It follows the JSON of a call directly, and replaces that of a result after
 //! [`DATA_MARK`].
+//!
+//! The result of a [`Call::Relay`] has an entry for each node: a byte that is 1 if the node has replied, a length of 4 bytes,
+//! and then the node's result or the reason for its silence. The voter thus passes the results on without decoding them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_lite::FutureExt;
+use futures_lite::future::zip;
 use serde::{Deserialize, Serialize};
 
 use super::healer::Healer;
@@ -25,7 +29,8 @@ use super::{CommittedSteps, ControlHandle, DataPlane, Live, LiveStorage, devices
 use crate::machine::{member_id, node_id};
 use ashlar_api::Phase;
 use ashlar_env::Env;
-use ashlar_state::{ApiError, ApiErrorKind, NodeId, Reason};
+use ashlar_env::join::join;
+use ashlar_state::{ApiError, ApiErrorKind, NODES_MAX, NodeId, Reason};
 
 /// Timeout for a data plane's report, after which a response is built without it.
 const LIVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,6 +90,12 @@ enum Call {
         applied: u64,
         request: Request,
     },
+    /// Asks a voter to send a [`Call::Request`] to each of `nodes`.
+    Relay {
+        nodes: Vec<NodeId>,
+        applied: u64,
+        request: Request,
+    },
     NextPage {
         ticket: u64,
     },
@@ -121,7 +132,36 @@ impl Call {
 /// Decodes `bytes` as a call and as a reply, for fuzzing.
 #[doc(hidden)]
 pub fn decode_peer_message(bytes: &[u8]) {
-    let _ = (Call::decode(bytes), decode_reply(bytes));
+    let _ = (Call::decode(bytes), decode_reply(bytes), decode_relayed(bytes));
+}
+
+/// The encoded result of a node, or the reason why that node has not replied.
+type RawReply = Result<Vec<u8>, String>;
+
+fn encode_relayed(replies: Vec<RawReply>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for reply in replies {
+        bytes.push(reply.is_ok().into());
+        let body = reply.unwrap_or_else(String::into_bytes);
+        bytes.extend(u32::try_from(body.len()).expect("a reply has a limited size").to_le_bytes());
+        bytes.extend(body);
+    }
+    bytes
+}
+
+fn decode_relayed(mut bytes: &[u8]) -> Option<Vec<RawReply>> {
+    let mut replies = Vec::new();
+    while let [has_replied, rest @ ..] = bytes {
+        let (length, rest) = rest.split_first_chunk().filter(|_| replies.len() < NODES_MAX)?;
+        let (body, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        replies.push(if *has_replied == 1 {
+            Ok(body.into())
+        } else {
+            Err(String::from_utf8_lossy(body).into())
+        });
+        bytes = rest;
+    }
+    Some(replies)
 }
 
 fn decode_reply(bytes: &[u8]) -> Result<Response, Reason> {
@@ -176,14 +216,55 @@ impl<'a, E: Env> Peers<'a, E> {
         if node == self.replica.id() {
             return self.unless_hung(request.ends_with_hang(), self.execute(control, request)).await;
         }
-        let lost = async {
-            loop {
-                self.replica.sleep(REACHABILITY_DELAY).await;
-                self.replica.reachability(node)?;
+        let (is_report, timeout) = (matches!(request, Request::Live(_)), request.timeout());
+        let call = Call::Request { applied: self.replica.state().applied(), request };
+        self.interpret(node, is_report, self.call(node, call, timeout).await)
+    }
+
+    /// Has each of `nodes` answer `request`, which must be harmless to repeat.
+    ///
+    /// A voter passes the request on to the nodes to which this node has no standing connection. A command would otherwise
+    /// connect its node to the whole cluster.
+    pub async fn ask_all(
+        &self,
+        nodes: impl IntoIterator<Item = NodeId>,
+        request: Request,
+    ) -> BTreeMap<NodeId, Result<Response, Reason>> {
+        let is_unprobed = |node: &NodeId| self.replica.member().is_unprobed(member_id(*node));
+        let (unprobed, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(is_unprobed);
+        let ask_each =
+            async |nodes: &[NodeId]| join(nodes.iter().map(|it| self.ask(*it, request.clone()))).await;
+        let relayed = async {
+            match self.ask_through_voter(&unprobed, &request).await {
+                Some(answers) => answers,
+                None => ask_each(&unprobed).await,
             }
         };
+        let (relayed, direct) = zip(relayed, ask_each(&others)).await;
+        unprobed.into_iter().zip(relayed).chain(others.into_iter().zip(direct)).collect()
+    }
+
+    /// Returns the answers of `nodes` in their order, or `None` if there are no `nodes` or the voter fails.
+    async fn ask_through_voter(
+        &self,
+        nodes: &[NodeId],
+        request: &Request,
+    ) -> Option<Vec<Result<Response, Reason>>> {
+        nodes.first()?;
+        let member = self.replica.member();
+        let voters: Vec<_> = member.members().voters().filter(|voter| member.is_reachable(*voter)).collect();
+        // Each connection carries only a few calls at a time, so the voters share the work.
+        let voter = voters.get(self.replica.env().random_below(voters.len().max(1) as u64) as usize)?;
+        let applied = self.replica.state().applied();
+        let call = Call::Relay { nodes: nodes.to_vec(), applied, request: request.clone() };
+        let bytes = self.call(node_id(*voter), call, request.timeout() + NETWORK_MARGIN).await.ok()?;
+        let replies = decode_relayed(&bytes).filter(|replies| replies.len() == nodes.len())?;
         let is_report = matches!(request, Request::Live(_));
-        let reply = lost.or(self.call(node, request)).await.map_err(|cause| {
+        Some(nodes.iter().zip(replies).map(|(node, reply)| self.interpret(*node, is_report, reply)).collect())
+    }
+
+    fn interpret(&self, node: NodeId, is_report: bool, reply: RawReply) -> Result<Response, Reason> {
+        let reply = reply.map_err(|cause| {
             let state = self.replica.state();
             let mut reason = unreachable(&state, node, &cause);
             // Every object of the node repeats this cause. The node's own view has the transport's error.
@@ -195,10 +276,20 @@ impl<'a, E: Env> Peers<'a, E> {
         decode_reply(&reply?)
     }
 
-    /// Sends `request` to another node, and returns all pages of the reply.
-    async fn call(&self, node: NodeId, request: Request) -> Result<Vec<u8>, String> {
-        let deadline = self.replica.env().now().plus(request.timeout() + NETWORK_MARGIN);
-        let mut call = Call::Request { applied: self.replica.state().applied(), request };
+    /// Sends `call` to another node, which answers within `timeout`. Fails early if that node becomes unreachable.
+    async fn call(&self, node: NodeId, call: Call, timeout: Duration) -> RawReply {
+        let lost = async {
+            loop {
+                self.replica.sleep(REACHABILITY_DELAY).await;
+                self.replica.reachability(node)?;
+            }
+        };
+        lost.or(self.fetch_pages(node, call, timeout)).await
+    }
+
+    /// Sends `call`, and returns all pages of the reply.
+    async fn fetch_pages(&self, node: NodeId, mut call: Call, timeout: Duration) -> RawReply {
+        let deadline = self.replica.env().now().plus(timeout + NETWORK_MARGIN);
         let mut reply = Vec::new();
         loop {
             let payload = call.encode();
@@ -231,6 +322,12 @@ impl<'a, E: Env> Peers<'a, E> {
                     _ => serde_json::to_vec(&result).expect("a response has no fallible values"),
                 };
                 Some(PagedReply { caller, bytes, offset: 0 })
+            }
+            Ok(Call::Relay { nodes, .. }) if nodes.len() > NODES_MAX => None,
+            Ok(Call::Relay { nodes, applied, request }) => {
+                let call = || Call::Request { applied, request: request.clone() };
+                let replies = join(nodes.into_iter().map(|node| self.call(node, call(), request.timeout())));
+                Some(PagedReply { caller, bytes: encode_relayed(replies.await), offset: 0 })
             }
             Ok(Call::NextPage { ticket }) => {
                 self.paged.borrow_mut().remove(&ticket).filter(|reply| reply.caller == caller)
@@ -401,5 +498,18 @@ impl<'a, E: Env> Peers<'a, E> {
                 Response::Device(failed.map_err(|error| steps.amend(error)))
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relayed_replies_keep_their_order_and_a_truncation_is_noticed() {
+        let replies = vec![Ok(b"{}".to_vec()), Err("it has no lease".to_owned()), Ok(vec![DATA_MARK])];
+        let bytes = encode_relayed(replies.clone());
+        assert_eq!(decode_relayed(&bytes), Some(replies));
+        assert_eq!(decode_relayed(&bytes[..bytes.len() - 1]), None);
     }
 }

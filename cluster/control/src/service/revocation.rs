@@ -11,7 +11,6 @@ use super::peer::Peers;
 use super::reconciler::RETRY_INTERVAL;
 use super::replica::Replica;
 use ashlar_env::Env;
-use ashlar_env::join::join;
 use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, NvmeSecurityAction, State, Target};
 
 /// How long a gateway may take to confirm a revocation or to lose its incarnation.
@@ -80,8 +79,8 @@ impl Revocation {
         loop {
             // The change is applied here, so a gateway that gets an incarnation later has it too.
             pending.retain(may_serve);
-            let answers = join(pending.iter().map(|node| peers.ask(*node, Request::Reconcile))).await;
-            let failed = pending.into_iter().zip(answers).filter(|(_, answer)| answer.is_err());
+            let answers = peers.ask_all(pending, Request::Reconcile).await;
+            let failed = answers.into_iter().filter(|(_, answer)| answer.is_err());
             pending = failed.map(|(node, _)| node).filter(may_serve).collect();
             if pending.is_empty() {
                 return Ok(());

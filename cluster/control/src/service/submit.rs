@@ -20,7 +20,6 @@ use super::security::master_keys::wrap;
 use crate::machine::Transition;
 use ashlar_api::Phase;
 use ashlar_env::Env;
-use ashlar_env::join::join;
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Change, Event, Group, LaneReport, MoveCause, Name, NodeId, NodeReport,
     Placement, Reason, State,
@@ -192,7 +191,7 @@ impl<'a, E: Env> Submitter<'a, E> {
         // A client can use a new volume as soon as it has the response. A node that does not answer in time catches
         // up later.
         let nodes = if is_report { BTreeSet::new() } else { self.replica.reachable_nodes() };
-        let nodes = join(nodes.into_iter().map(|node| self.peers.ask(node, Request::Reconcile)));
+        let nodes = self.peers.ask_all(nodes, Request::Reconcile);
         let (reconciled, _) = zip(self.reconciled(transition.state.applied()), nodes).await;
         if let (Err(reason), Some(_)) = (reconciled, revocation) {
             let impact = "the change was committed, but this node may still admit hosts as before";

@@ -1,11 +1,16 @@
 //! A cluster that is too large for a full mesh: its idle traffic, and its I/O during the loss of a rack.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_api::Health;
+use ashlar_control::service::Scope;
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Rate, Report};
+use ashlar_state::testing::{name, new_target};
+use ashlar_state::{Action, NewTarget};
 
 use super::directed::group_plan;
 use super::many_groups::under_load;
@@ -42,6 +47,8 @@ pub struct Figures {
     pub voters: Rates,
     /// The idle traffic of all other nodes.
     pub others: Rates,
+    /// The number of nodes to which a node that does not vote connects only in order to perform some commands.
+    pub connections_of_commands: usize,
     /// The duration of the slowest command during the loss.
     pub slowest_command: Duration,
 }
@@ -84,7 +91,10 @@ pub fn rack_loss(test: &str, seed: u64, nodes: usize) -> Result<(Report, Figures
             tenants.push(tenant);
         }
         bed.await_health().await;
-        let (voters, others) = idle_rates(&bed).await;
+        let voting = bed.voters().await.expect("there are no faults");
+        let (voters, others) = idle_rates(&bed, &voting).await;
+        let submitter = survivors.iter().rfind(|it| !is_among(it, &voting)).expect("at most 5 nodes vote");
+        let connections_of_commands = connections_of_commands(&bed, submitter).await;
 
         let loss = async {
             lost.iter().for_each(|machine| machine.crash(Crash::Power));
@@ -92,7 +102,14 @@ pub fn rack_loss(test: &str, seed: u64, nodes: usize) -> Result<(Report, Figures
         };
         let slowest_command = under_load(&bed, &probes, loss).await;
         bed.in_time("reading all blocks", join_all(tenants.iter().map(Tenant::audit))).await;
-        result.set(Figures { voters, others, slowest_command });
+        // A voter passes on the reports of most survivors, and the silence of most lost nodes.
+        let unknown = submitter
+            .call(async |control| control.live(&control.state(), Scope::Summary).await.unknown)
+            .await;
+        if unknown.as_ref().is_none_or(|nodes| nodes.len() != lost.len()) {
+            bed.fail::<()>("health", format!("these nodes have not reported: {unknown:?}")).await;
+        }
+        result.set(Figures { voters, others, connections_of_commands, slowest_command });
     })?;
     Ok((report, figures.get()))
 }
@@ -130,20 +147,45 @@ async fn take_ownership(bed: &Testbed, machine: &Machine, tenant: &Tenant) {
 }
 
 /// Returns the idle traffic of the voters, and that of the other nodes.
-async fn idle_rates(bed: &Testbed) -> (Rates, Rates) {
+async fn idle_rates(bed: &Testbed, voters: &[Rc<Machine>]) -> (Rates, Rates) {
     bed.sleep(SETTLING_TIME).await;
-    let voters = bed.voters().await.expect("there are no faults");
-    let before: Vec<_> = bed.machines.iter().map(|machine| bed.control.send_count(machine.id)).collect();
+    bed.machines.iter().for_each(|machine| drop(bed.control.take_send_counts(machine.id)));
     bed.sleep(Duration::from_secs(MEASURED_SECONDS)).await;
     let rates = |of_voters: bool| {
-        let machines = bed.machines.iter().zip(&before);
-        let selected =
-            machines.filter(|(machine, _)| voters.iter().any(|it| it.id == machine.id) == of_voters);
-        let mut rates: Vec<_> = selected
-            .map(|(machine, before)| (bed.control.send_count(machine.id) - before) / MEASURED_SECONDS)
-            .collect();
+        let selected = bed.machines.iter().filter(|machine| is_among(machine, voters) == of_voters);
+        let rate = |machine: &Rc<Machine>| {
+            let counts = bed.control.take_send_counts(machine.id);
+            let by_receiver = counts.iter().map(|(node, count)| (node.0, count / MEASURED_SECONDS));
+            machine
+                .log(format_args!("idle sends per second, by node: {:?}", BTreeMap::from_iter(by_receiver)));
+            counts.values().sum::<u64>() / MEASURED_SECONDS
+        };
+        let mut rates: Vec<_> = selected.map(rate).collect();
         rates.sort_unstable();
         Rates { median: rates[rates.len() / 2], max: rates[rates.len() - 1] }
     };
     (rates(true), rates(false))
+}
+
+/// Submits a change, a revocation and a request for the status through the idle `machine`. Returns the number of nodes to
+/// which only those commands have made `machine` send.
+async fn connections_of_commands(bed: &Testbed, machine: &Machine) -> usize {
+    bed.sleep(Duration::from_secs(1)).await;
+    let idle = bed.control.take_send_counts(machine.id);
+    let target = NewTarget { any_host: true, ..new_target("open") };
+    for action in [Action::CreateTarget(target), Action::SetAnyHost { target: name("open"), any_host: false }]
+    {
+        let result = machine.call(async move |control| control.submit(action).await.map(drop)).await;
+        if !matches!(result, Some(Ok(()))) {
+            return bed.fail("command", format!("{result:?}")).await;
+        }
+    }
+    if machine.status().await.is_none_or(|status| status.health != Health::Ok) {
+        return bed.fail("health", "a node is missing from the status").await;
+    }
+    bed.control.take_send_counts(machine.id).keys().filter(|node| !idle.contains_key(node)).count()
+}
+
+fn is_among(machine: &Machine, machines: &[Rc<Machine>]) -> bool {
+    machines.iter().any(|other| other.id == machine.id)
 }

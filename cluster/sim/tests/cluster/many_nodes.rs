@@ -12,6 +12,7 @@ fn a_large_cluster_idles_like_a_small_one_and_survives_the_loss_of_a_rack() {
         let (report, large) = rack_loss("many_nodes", seed, nodes)?;
         println!("seed {seed}, 16 nodes: {small:?}\nseed {seed}, {nodes} nodes: {large:?}");
         assert!(large.others.median <= 2 * small.others.median && large.others.max <= 2 * small.others.max);
+        assert_eq!((small.connections_of_commands, large.connections_of_commands), (0, 0));
         assert!(small.slowest_command.max(large.slowest_command) <= FAILOVER_MAX);
         Ok(report)
     });

@@ -11,6 +11,7 @@ use crate::env::SimEnv;
 use crate::event::Kind;
 use crate::rng::{Rate, digest};
 use crate::world::net::{ConnId, NetState, SERVER, Side, conn, name};
+use crate::world::node::NodeId;
 
 /// One side of a connection.
 pub struct SimStream {
@@ -139,7 +140,9 @@ impl Stream for SimStream {
             bytes.extend_from_slice(&buf[..take]);
         }
         world.log(Kind::Send, name(self.id, self.side), count as u64, digest(&bytes));
-        *net.sends.entry(self.env.node()).or_default() += 1;
+        if let Some((receiver, _)) = NodeId::from_ip(self.peer.ip(), self.env.node()) {
+            *net.sends.entry(self.env.node()).or_default().entry(receiver).or_default() += 1;
+        }
         self.transmit_split(&mut net, bytes);
         Poll::Ready(Ok(count))
     }

@@ -62,8 +62,8 @@ pub(crate) struct NetState {
     pub seed: u64,
     pub conns: BTreeMap<ConnId, Conn>,
     pub listeners: BTreeMap<u64, ListenerState>,
-    /// The number of successful sends on the connections of each node.
-    pub sends: BTreeMap<NodeId, u64>,
+    /// The number of successful sends on TCP connections, by sender and receiver.
+    pub sends: BTreeMap<NodeId, BTreeMap<NodeId, u64>>,
     down_paths: BTreeSet<(NodeId, NodeId, Option<u8>)>,
     link_faults: BTreeMap<(NodeId, NodeId), LinkFault>,
     faults_disabled: bool,
