@@ -10,6 +10,7 @@
 mod admission;
 mod data_port;
 mod driver;
+mod echo;
 mod error;
 mod executor;
 mod machine;

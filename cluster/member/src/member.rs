@@ -252,6 +252,13 @@ impl<E: Env, M: Machine> Member<E, M> {
         self.peers.as_ref().is_some_and(|peers| peers.is_unprobed(node))
     }
 
+    /// Waits until full-size packets have gone to a majority of the voters and back, all after this call. Has no timeout.
+    pub async fn await_full_size_quorum(&self) {
+        if let Some(peers) = &self.peers {
+            peers.echo_rounds.await_pass().await;
+        }
+    }
+
     /// Returns the current state for [`Start::Restore`]. It contains the authority's key.
     ///
     /// # Errors

@@ -21,6 +21,7 @@ use futures_lite::future::or;
 use crate::admission::Gate;
 use crate::data_port::DataPort;
 use crate::driver::Driver;
+use crate::echo::EchoRounds;
 use crate::error::Halt;
 use crate::machine::{Machine, peer_id};
 use crate::probed::unprobed_members;
@@ -33,6 +34,11 @@ const CALLS: ServiceId = ServiceId::new(1).unwrap();
 const ROSTER: ServiceId = ServiceId::new(2).unwrap();
 /// The request has [`NodeIds`], and the reply those whose removal the receiver has applied.
 const REMOVALS: ServiceId = ServiceId::new(3).unwrap();
+/// The reply has the payload of the request.
+const ECHO: ServiceId = ServiceId::new(4).unwrap();
+/// More than a jumbo frame.
+const ECHO_BYTES: usize = 16 << 10;
+const ECHO_TIMEOUT: Duration = Duration::from_secs(5);
 const WINDOW_BYTES: u32 = 32 << 20;
 /// The arguments of a reply on [`RAFT`]: the sender's process is the one that the receiver listens to, or not.
 const ACCEPTED: &[u8] = &[0];
@@ -144,6 +150,7 @@ pub(crate) struct Peers<E, M: Machine> {
     peers: RefCell<BTreeMap<NodeId, Peer<E>>>,
     /// See [`unprobed_members`].
     unprobed: RefCell<BTreeSet<NodeId>>,
+    pub echo_rounds: EchoRounds,
 }
 
 impl<E: Env, M: Machine> Peers<E, M> {
@@ -159,7 +166,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
         let env = driver.env();
         let service = |id| Service { id, window_bytes: WINDOW_BYTES, encryption: Encryption::Required };
         let config = ashlar_peer::Config {
-            services: [RAFT, CALLS, ROSTER, REMOVALS].map(service).into(),
+            services: [RAFT, CALLS, ROSTER, REMOVALS, ECHO].map(service).into(),
             unused_timeout: UNUSED_TIMEOUT,
             ..port.transport().clone()
         };
@@ -175,12 +182,13 @@ impl<E: Env, M: Machine> Peers<E, M> {
             routes: port.transport().routes.clone(),
             peers: RefCell::default(),
             unprobed: RefCell::default(),
+            echo_rounds: EchoRounds::default(),
         });
         let (task, hand_over) = (Rc::clone(&this), port.hand_over());
         env.spawn(async move {
             let frames = or(task.receive_frames(), task.send_frames());
             let upkeep = or(
-                task.probe_peers(),
+                or(task.probe_peers(), or(task.send_echoes(), task.serve_echoes())),
                 or(task.announce_addresses(), or(task.serve_roster(), task.serve_removals())),
             );
             let halted = async { _ = task.driver.halted().await };
@@ -426,6 +434,35 @@ impl<E: Env, M: Machine> Peers<E, M> {
             peer.addresses.clone_from(&addresses);
         }
         addresses
+    }
+
+    async fn send_echoes(&self) {
+        loop {
+            self.echo_rounds.wanted().await;
+            let voters: Vec<_> = self.driver.with_node(|node| node.members().voters().collect());
+            if !self.echo_rounds.run(voters.into_iter().map(|voter| self.echo(voter)).collect()).await {
+                self.driver.sleep(PROBE_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Returns true if full-size packets pass to `node` and back. A lost one blocks its connection, so Raft's is not used.
+    async fn echo(&self, node: NodeId) -> bool {
+        let payload = &[Buf::from_heap(vec![0; ECHO_BYTES].into())];
+        let deadline = self.driver.env().now().plus(ECHO_TIMEOUT);
+        let outgoing = Outgoing { service: ECHO, args: &[], payload, deadline };
+        match self.with_peer(node, |peer| peer.calls.call(outgoing, ReplySpace::UpTo(ECHO_BYTES))) {
+            Some(call) => call.await.is_ok(),
+            None => node == self.id,
+        }
+    }
+
+    async fn serve_echoes(&self) {
+        loop {
+            let request = Request(self.endpoint.receive(ECHO).await);
+            let payload = request.payload();
+            request.reply(&payload);
+        }
     }
 
     async fn serve_roster(&self) {

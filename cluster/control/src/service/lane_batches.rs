@@ -17,7 +17,7 @@ use super::replica::Replica;
 use ashlar_env::join::join;
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Env, Instant};
-use ashlar_state::{ApiError, Change, Event, LANE_REPORTS_MAX, LaneReport, LaneUpdate, State};
+use ashlar_state::{ApiError, ApiErrorKind, Change, Event, LANE_REPORTS_MAX, LaneReport, LaneUpdate, State};
 
 /// Maximum number of batches that a node has in flight. With only one, every update would wait for an unrelated commit.
 const PROPOSALS_MAX: usize = 4;
@@ -33,6 +33,9 @@ const UNPACED_NODES: usize = 8;
 const INTERVAL_PER_NODE: Duration = Duration::from_micros(500);
 /// The longest such interval. A lane that closes waits for its checkpoint, and so do its hosts.
 const INTERVAL_MAX: Duration = Duration::from_millis(50);
+
+/// How long a switch waits for the proof that this node is not cut off. Its lane then repeats the commit.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state after the batch, and the events of one update.
 type Committed = Result<(Arc<State>, Vec<Event>), ApiError>;
@@ -96,6 +99,12 @@ impl<'a, E: Env> LaneBatches<'a, E> {
     /// Commits `report`. Errors name `request`. Concurrent updates may be applied in any order, and dropping the future does
     /// not cancel the update.
     pub async fn commit(&self, report: LaneReport, request: &str) -> Committed {
+        if self.replica.timeout(PROOF_TIMEOUT, self.await_permission(&report)).await.is_none() {
+            let cause = "full-size packets of this node do not reach a majority of the voters";
+            return Err(ApiError::new(ApiErrorKind::Unavailable, request, cause)
+                .impact("the log stays on its replicas, so that another node can take the group over")
+                .hint("check the links and the MTU of this node"));
+        }
         let is_checkpoint = is_checkpoint(&self.replica.state(), &report);
         let (reply, answer) = oneshot::channel();
         self.queue.borrow_mut().updates.push_back(Waiting { report, is_checkpoint, reply });
@@ -104,6 +113,25 @@ impl<'a, E: Env> LaneBatches<'a, E> {
             Ok(committed) => committed.map_err(|error| ApiError { request: request.to_owned(), ..error }),
             Err(_) => Err(stopping().into_error(request).outcome_unknown(OUTCOME_UNKNOWN)),
         }
+    }
+
+    /// Holds back a switch that would keep other nodes from taking its lane over, until full-size packets have reached a majority
+    /// of the voters.
+    ///
+    /// Suppose that nodes A and B lose their large packets to C and D, and are about to resign. Small commits still pass, so
+    /// the owner A could move the log from A, B and C to A and B. C could then not open the group.
+    async fn await_permission(&self, report: &LaneReport) {
+        let LaneReport { group: lane, lane: index, epoch, update: LaneUpdate::Commit { record } } = report
+        else {
+            return;
+        };
+        let harmless = self.replica.handle().wait_for_state(|state| {
+            // The state refuses the commit of an earlier epoch.
+            let is_current =
+                state.catalog().group_of_lane(*lane).is_some_and(|(_, group)| group.epoch == *epoch);
+            (!is_current || !state.placer().outdates_successors(*lane, *index, record)).then_some(())
+        });
+        or(harmless, self.replica.member().await_full_size_quorum()).await;
     }
 
     /// Proposes the batches. Never returns.

@@ -3,7 +3,7 @@
 use super::Placer;
 use super::stores::too_many_stores;
 use crate::error::conflict;
-use crate::{Group, NodeId, Reason, Store, StoreKind, StoreRole};
+use crate::{Group, GroupId, LaneRecord, NodeId, Reason, Store, StoreKind, StoreRole};
 
 /// Maximum number of spares of a group.
 const SPARES_MAX: usize = 4;
@@ -36,6 +36,18 @@ impl Placer<'_> {
         let rank = |node: &NodeId| (self.node_load(*node).is_full(), shuffled(node));
         let nodes = self.membership.incarnations().keys().copied();
         nodes.filter(|node| is_usable(*node) && self.check_spare(group, *node).is_ok()).min_by_key(rank)
+    }
+
+    /// Returns true if `record` moves the log of a lane off working stores that could take the lane over, with a spare if
+    /// necessary. Once `record` is committed, those stores no longer can.
+    pub fn outdates_successors(&self, lane: GroupId, index: u16, record: &LaneRecord) -> bool {
+        let stored = self.lanes.record(lane, index);
+        let runs = stored.and_then(|it| it.runs.last()).zip(record.switched_to(stored));
+        let Some(((old, new), (_, group))) = runs.zip(self.catalog.group_of_lane(lane)) else { return false };
+        let left = old.replicas & !new.replicas & self.working_stores(group, StoreKind::Replicas);
+        group.can_fail_over()
+            && (left.count_ones() >= group.policy.min_replicas.into()
+                || self.find_spare(group, left, 0).is_some())
     }
 
     /// Returns true if the stores of `group` on both nodes count as one failure domain.

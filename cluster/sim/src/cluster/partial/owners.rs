@@ -7,10 +7,13 @@ use ashlar_api::codes;
 use ashlar_env::timeout::within;
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, DiskFaults, LinkFault, Profile, Rate};
-use ashlar_state::{Action, DiskIdentity, Name, NewDevice, NodeChange, NodeId, NodeRole, SnapshotName};
+use ashlar_state::{
+    Action, DiskIdentity, MoveCause, Name, NewDevice, NodeChange, NodeId, NodeRole, SnapshotName, StoreKind,
+};
 use futures_lite::future::zip;
 
 use crate::cluster::directed::{Measured, Script, Victim, run, run_adjusted};
+use crate::cluster::stores::await_vacated;
 use crate::host::{Answer, Host, Link, Multipath, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
@@ -440,23 +443,39 @@ pub fn owner_drops_large_packets(test: &str, seed: u64, drops: Drops, planted: P
     })
 }
 
-/// Splits 4 nodes into halves that lose their large packets to each other. The half with 1 of the 3 voters must resign, and
-/// the other half must keep its leases. Measures the time until a write through that other half succeeds.
+/// Splits 4 nodes into halves that lose their large packets to each other, while a host writes through the owner. The owner's
+/// half has 1 of the 3 voters and `weaker_replicas` of the 3 replicas, and must resign. The other half must keep its leases, and
+/// serve all data. Measures the time until a write through that other half succeeds.
 ///
-/// The owner may move the log to its own half before it resigns. The other half then lacks the log, and cannot serve the
-/// group until the links are repaired. The time then ends with the resignations.
+/// The owner's small commits still pass. If it used one to move the log to its own half, the other half could not open the group.
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn halves_drop_large_packets(test: &str, seed: u64) -> Measured {
+pub fn halves_drop_large_packets(test: &str, seed: u64, weaker_replicas: usize) -> Measured {
     run(test, seed, 4, Planted::default(), async move |script| {
         let (bed, voters) = (&script.bed, script.bed.voters().await.expect("the cluster is healthy"));
         let mut losers = script.all_but(&voters);
         losers.push(Rc::clone(&voters[(seed % 3) as usize]));
         let winners = script.all_but(&losers);
         let has_replica = |machine: &&Rc<Machine>| script.group().is_replica_node(node_id(machine));
+        let (full, other) = if weaker_replicas == 2 { (&losers, &winners) } else { (&winners, &losers) };
+        if let Some(lacking) = full.iter().find(|it| !has_replica(it)) {
+            let (group, from, to) = (script.tenant.name().clone(), node_id(&other[0]), node_id(lacking));
+            script
+                .submit(Action::ReplaceStore {
+                    group,
+                    kind: StoreKind::Replicas,
+                    from,
+                    to,
+                    cause: MoveCause::Balance,
+                })
+                .await;
+            await_vacated(script).await;
+        }
         script.move_to(losers.iter().find(has_replica).expect("only one node has no replica")).await;
         script.fill(&winners[0], 10).await;
+        let host = script.host().await;
+        let link = script.link(&host, &script.owner()).await;
         let leases = |half: &[Rc<Machine>]| {
             let state = winners[0].state().expect("the node is up");
             half.iter().map(|it| state.membership().incarnation_of(node_id(it))).collect::<Vec<_>>()
@@ -466,24 +485,16 @@ pub fn halves_drop_large_packets(test: &str, seed: u64) -> Measured {
         script.volume.tolerance.set(Tolerance { path_errors: true, resent_writes: true, stale_reads: false });
         for (winner, loser) in winners.iter().flat_map(|winner| losers.iter().map(move |it| (winner, it))) {
             for (from, to) in [(winner.id, loser.id), (loser.id, winner.id)] {
-                bed.control.set_link_fault(from, to, Some(LinkFault::DropsAbove { bytes: 600 }));
+                bed.control.set_link_fault(from, to, Some(LinkFault::DropsAbove { bytes: 1400 }));
             }
         }
-        let has_resigned =
-            within(&bed.env, RESUMPTION_MAX, bed.wait_until(|| leases(&losers) == [None; 2])).await;
+        let resignations = within(&bed.env, RESUMPTION_MAX, bed.wait_until(|| leases(&losers) == [None; 2]));
+        let (_, has_resigned) = zip(link.write(0), resignations).await;
         script.ensure("liveness", has_resigned.is_some(), "the weaker half keeps its leases").await;
-        let (state, group) = (winners[0].state().expect("the node is up"), script.group());
-        let lost = losers.iter().fold(0, |mask, it| mask | group.layout.stores_on(node_id(it)));
-        let mut records = group.lanes().filter_map(|lane| state.lanes().record(lane, 0));
-        let winners_have_log = records.all(|record| record.runs.iter().all(|run| run.replicas & !lost != 0));
-        if winners_have_log {
-            bed.in_time("writing", script.write_eventually(&winners[0])).await;
-        }
+        bed.in_time("writing", script.write_eventually(&winners[0])).await;
         let took = bed.now().since(began);
         for _ in 0..10 {
-            if winners_have_log {
-                script.fill(&winners[1], 1).await;
-            }
+            script.fill(&winners[1], 1).await;
             let is_stable = leases(&losers) == [None; 2] && leases(&winners) == winners_leases;
             script.ensure("liveness", is_stable, "a lease has changed").await;
             bed.sleep(Duration::from_secs(1)).await;

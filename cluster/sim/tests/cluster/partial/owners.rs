@@ -90,13 +90,14 @@ fn an_owner_without_large_packets_loses_its_group() {
 
 #[test]
 fn a_split_into_halves_makes_one_half_resign() {
-    assert_within(RESUMPTION_MAX, 2, |seed| owners::halves_drop_large_packets("a_split_into_halves", seed));
+    assert_within(RESUMPTION_MAX, 2, |seed| {
+        owners::halves_drop_large_packets("a_split_into_halves", seed, 1)
+    });
 }
 
 #[test]
 fn the_half_with_two_of_three_replicas_resigns_if_the_other_has_a_spare() {
-    // With this seed, the group has a replica on both nodes of the weaker half.
-    owners::halves_drop_large_packets("the_half_with_two", 100).unwrap_or_else(|failure| panic!("{failure}"));
+    assert_within(RESUMPTION_MAX, 2, |seed| owners::halves_drop_large_packets("the_half_with_two", seed, 2));
 }
 
 #[test]
