@@ -195,8 +195,9 @@ impl Lanes {
 
     /// Gives the cuts of node `from` to node `to`, or drops them.
     pub(crate) fn reassign(&mut self, from: NodeId, to: Option<NodeId>) {
-        let reassigned =
-            |cut: &LaneCut| Some(LaneCut { node: if cut.node == from { to? } else { cut.node }, ..*cut });
+        let reassigned = |cut: &LaneCut| {
+            Some(LaneCut { node: if cut.node == from { to? } else { cut.node }, ..cut.clone() })
+        };
         for lane in self.cuts.clone().keys() {
             self.change_cuts(*lane, |cuts| *cuts = cuts.iter().filter_map(reassigned).collect());
         }
@@ -294,6 +295,7 @@ impl Lanes {
                                     sequence,
                                     has_diverged,
                                     is_mixed,
+                                    examined: None,
                                 },
                             );
                         }
@@ -307,6 +309,13 @@ impl Lanes {
                     false => cuts.iter_mut().filter(|cut| is_meant(cut)).for_each(|cut| cut.is_mixed = true),
                 });
             }
+            LaneUpdate::CutOverdue { node, epoch, examined } => self.change_cuts(group, |cuts| {
+                for cut in
+                    cuts.iter_mut().filter(|it| (it.node, it.epoch) == (*node, *epoch) && !it.has_diverged)
+                {
+                    cut.examined = Some(examined.iter().copied().take(LaneCut::EXAMINED_MAX).collect());
+                }
+            }),
         }
         Ok(vec![Event::LaneUpdated { group, lane }])
     }

@@ -141,8 +141,8 @@ pub use model::storage::group::{
     Compression, Group, GroupId, LANES_MAX, Policy, REPLICAS_MAX, STRIPED_BYTES_MIN,
 };
 pub use model::storage::lane::{
-    LANE_RUNS_MAX, LaneCut, LaneDoubt, LaneRecord, LaneRoot, LaneRun, LaneRunEnd, LaneUpdate, LaneVersion,
-    LaneWriter, RESERVED_SEGMENTS,
+    ExaminedChunk, LANE_RUNS_MAX, LaneCut, LaneDoubt, LaneRecord, LaneRoot, LaneRun, LaneRunEnd, LaneUpdate,
+    LaneVersion, LaneWriter, RESERVED_SEGMENTS,
 };
 pub use model::storage::location::DiskIdentity;
 pub use model::storage::snapshot::{

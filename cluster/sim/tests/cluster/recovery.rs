@@ -59,6 +59,13 @@ fn a_rolled_back_replica_is_detected_once_the_missing_disk_returns() {
 }
 
 #[test]
+fn a_node_without_an_overdue_disk_frees_its_space_and_still_proves_a_rollback() {
+    crate::run_seeds(1, &["rollback: AfterGracePeriod"], |seed| {
+        rollback::run("a_node_without_an_overdue_disk", seed, Return::AfterGracePeriod)
+    });
+}
+
+#[test]
 fn all_addresses_change_at_once() {
     crate::run_seeds(2, &[], |seed| scripts::renumbering("all_addresses", seed));
 }

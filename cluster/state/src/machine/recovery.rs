@@ -425,16 +425,20 @@ impl State {
         cuts.filter_map(|(lane, _)| Some(self.catalog.group_of_lane(lane)?.0)).collect()
     }
 
-    /// Returns true if the chunks of `lane` on the local node may have writes that its history lacks. The node must not
-    /// delete them by itself, even if it has left the group.
-    pub fn has_local_cut(&self, lane: GroupId) -> bool {
-        self.lanes.cuts_of(lane).iter().any(|cut| cut.node == self.local_node())
+    /// Returns the cuts of `lane` on the local node, whose chunks may then have writes that the lane's history lacks.
+    pub fn local_cuts(&self, lane: GroupId) -> impl Iterator<Item = &LaneCut> {
+        self.lanes.cuts_of(lane).iter().filter(|cut| cut.node == self.local_node())
+    }
+
+    /// Returns true if the local node must delete no chunk of `lane` by itself, even if it has left the group, because of a cut.
+    pub fn retains_local_history(&self, lane: GroupId) -> bool {
+        self.local_cuts(lane).any(|cut| cut.has_diverged || cut.examined.is_none())
     }
 
     /// Returns a cut beyond which a node has proven acknowledged writes of `group`.
     pub fn divergence(&self, group: &Group) -> Option<&LaneCut> {
         let cuts = group.lanes().flat_map(|lane| self.lanes.cuts_of(lane));
-        cuts.filter(|cut| cut.has_diverged).min_by_key(|cut| cut.is_mixed)
+        cuts.filter(|cut| cut.has_diverged).min_by_key(|cut| !cut.can_be_returned_to())
     }
 
     /// Explains to the operator why `group` is not served, if it has diverged.
@@ -470,7 +474,7 @@ impl State {
         if !group.has_lanes() {
             return Err(conflict("it has no log-structured volumes"));
         }
-        let mut events = match (self.divergence(&group).copied(), keep) {
+        let mut events = match (self.divergence(&group).cloned(), keep) {
             (None, None) if replicas == 0 => {
                 return Err(conflict("none of its replica nodes is up with a working device")
                     .hint("start one, or move its disks to a node that joins"));
@@ -480,7 +484,9 @@ impl State {
                 Vec::new()
             }
             (None, Some(_)) => return Err(conflict("its replicas have not diverged").hint("omit --keep")),
-            (Some(cut), Some(node)) if node == cut.node && !cut.is_mixed => self.return_to(name, &cut)?,
+            (Some(cut), Some(node)) if node == cut.node && cut.can_be_returned_to() => {
+                self.return_to(name, &cut)?
+            }
             (Some(cut), Some(node))
                 if group.is_replica_node(node) && (node != cut.node || node == group.owner) =>
             {
@@ -490,10 +496,11 @@ impl State {
                 Vec::new()
             }
             (Some(cut), Some(node)) if node == cut.node => {
-                return Err(conflict(
-                    "that node also has data of the current history, so its own cannot be continued",
-                )
-                .hint("name another replica node with --keep"));
+                let cause = match cut.is_mixed {
+                    true => "that node also has data of the current history, so its own cannot be continued",
+                    false => "that node has deleted its history while a disk was missing",
+                };
+                return Err(conflict(cause).hint("name another replica node with --keep"));
             }
             (Some(cut), _) => {
                 let current = group.replica_nodes().filter(|node| *node != cut.node);

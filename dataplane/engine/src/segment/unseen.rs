@@ -9,7 +9,7 @@ use std::pin::Pin;
 
 use super::Segments;
 use crate::chunks::{ChunkStat, Chunks, StoreError};
-use crate::ids::{Epoch, SegmentId, SegmentKind};
+use crate::ids::{CreationNumber, Epoch, SegmentId, SegmentKind};
 use crate::protocol::GONE;
 
 /// The place at which a takeover has ended the log on the evidence of one replica.
@@ -33,12 +33,24 @@ impl Cut {
 }
 
 /// A store whose devices the owner has not all read since a [`Cut`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnseenStore {
     /// The store's number.
     pub store_number: u8,
     /// The cut.
     pub cut: Cut,
+    /// Present once the cut is overdue, so that the store need not retain its history. Has the log chunks that the owner has
+    /// read without finding a proof.
+    pub examined: Option<Vec<(SegmentId, CreationNumber)>>,
+}
+
+impl UnseenStore {
+    /// Returns true if `chunk`, which is in this store, may have a proof of a rollback that the owner has not looked for.
+    #[must_use]
+    pub fn may_have_proof_in(&self, chunk: &ChunkStat) -> bool {
+        let is_examined = |all: &Vec<_>| all.contains(&(chunk.id.segment, chunk.id.creation));
+        self.cut.may_be_exceeded_by(chunk) && !self.examined.as_ref().is_some_and(is_examined)
+    }
 }
 
 /// Compares a store with its cuts. Returns true if the lane may use the store.
@@ -54,12 +66,12 @@ impl<C: Chunks> Segments<C> {
     /// Returns true if `chunk` of the store `store_number` must not be deleted, because of a cut that is still unchecked.
     ///
     /// That applies to the log chunks that may have the proof. A leaving store needs no space for new chunks, so it
-    /// retains everything from before the cut, and the operator can still choose its history.
+    /// retains everything from before the cut until the cut is overdue, and the operator can still choose its history.
     pub(crate) fn may_prove_rollback(&self, store_number: u8, chunk: &ChunkStat) -> bool {
         let needs_chunk = |unseen: &UnseenStore| {
+            let retains_history = unseen.examined.is_none() && self.leaving_stores().contains(store_number);
             unseen.store_number == store_number
-                && (unseen.cut.may_be_exceeded_by(chunk)
-                    || (self.leaving_stores().contains(store_number) && chunk.epoch < unseen.cut.epoch))
+                && (unseen.may_have_proof_in(chunk) || (retains_history && chunk.epoch < unseen.cut.epoch))
         };
         let unseen = self.inner.fencing.unseen.as_ref().filter(|_| chunk.epoch < self.epoch());
         unseen.is_some_and(|unseen| (unseen.stores)().iter().any(needs_chunk))
@@ -90,10 +102,10 @@ mod tests {
 
     /// Returns the fenced segments of the writer that has committed [`CUT`] for `store`, which lasts while `has_cut` is set.
     async fn fenced(store: TestStore, has_cut: Rc<Cell<bool>>, is_readable: bool) -> Segments<TestStore> {
-        let unseen = UnseenStore { store_number: 0, cut: CUT };
+        let unseen = UnseenStore { store_number: 0, cut: CUT, examined: None };
         let mut fencing = Fencing::new(CUT.epoch, Box::new(|_| Box::pin(pending())), None, false);
         fencing.unseen = Some(Unseen {
-            stores: Box::new(move || has_cut.get().then_some(unseen).into_iter().collect()),
+            stores: Box::new(move || has_cut.get().then(|| unseen.clone()).into_iter().collect()),
             read: Box::new(move |_| Box::pin(ready(is_readable))),
         });
         let segments = Segments::new(LANE, vec![store], fencing, SecretGenerator::predictable(LANE.key));
@@ -139,6 +151,10 @@ mod tests {
             }
             let remaining = segments.list(|_, _| true).await.into_iter().map(|(_, stat)| stat.id.segment.0);
             assert_eq!(remaining.collect::<Vec<_>>(), [2, 4]);
+            let examined = Some(vec![(SegmentId(2), CreationNumber::ORIGINAL)]);
+            let overdue = UnseenStore { store_number: 0, cut: CUT, examined };
+            let may_have_proof = |segment| overdue.may_have_proof_in(&store.stat(id(segment, log)).unwrap());
+            assert_eq!([2, 4].map(may_have_proof), [false, true]);
             has_cut.set(false);
             assert_eq!(is_garbage(), [true; 5]);
         });

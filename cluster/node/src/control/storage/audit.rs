@@ -45,24 +45,43 @@ fn due_cuts(state: &State) -> impl Iterator<Item = (u64, GroupId, LaneCut)> {
     state.unchecked_cuts().filter_map(|(lane, cut)| {
         state.membership().incarnation_of(cut.node)?;
         let (_, group) = state.catalog().group_of_lane(lane)?;
-        (group.owner == state.local_node()).then_some((group.epoch, lane, *cut))
+        (group.owner == state.local_node()).then(|| (group.epoch, lane, cut.clone()))
     })
 }
 
 /// Reads the nodes that the takeovers of this node's groups have not seen, until they have shown all their devices. A
-/// lane itself reads such a node only before it takes that node into use. Never returns.
-pub(super) async fn check_cuts<P: Platform>(env: P::Env, dispatcher: Rc<Dispatcher>, control: ControlHandle) {
+/// lane itself reads such a node only before it takes that node into use. A cut is overdue once a device has been missing for
+/// `grace`, if that is set. Never returns.
+pub(super) async fn check_cuts<P: Platform>(
+    env: P::Env,
+    dispatcher: Rc<Dispatcher>,
+    control: ControlHandle,
+    grace: Option<Duration>,
+) {
+    // Since when each check of a cut has found a device missing.
+    let mut missing_since = BTreeMap::new();
     loop {
+        if due_cuts(&control.state()).next().is_none() {
+            missing_since.clear();
+        }
         let state = control.wait_for_state(|state| due_cuts(state).next().map(|_| state.clone())).await;
-        let mut hanging = BTreeSet::new();
+        let (mut hanging, earlier) = (BTreeSet::new(), std::mem::take(&mut missing_since));
         for (epoch, lane, cut) in due_cuts(&state) {
-            if hanging.contains(&cut.node) {
+            let (node, key) = (cut.node, (lane, cut.node, cut.store, cut.epoch));
+            if hanging.contains(&node) {
                 continue;
             }
-            let control = control.clone();
-            let check = async move |engine: &dyn DynEngine| engine.check_cut(control, epoch, lane, cut).await;
-            if !dispatcher.on_engine(dispatcher.device_reactor(), check).await.unwrap_or(false) {
-                hanging.insert(cut.node);
+            let is_in_service =
+                state.membership().nodes().get(&node).is_some_and(|it| it.maintenance_until_ms.is_none());
+            let since = earlier.get(&key).copied().filter(|_| is_in_service).unwrap_or(env.now());
+            let (control, is_overdue) =
+                (control.clone(), grace.is_some_and(|it| env.now().since(since) >= it));
+            let check = async move |engine: &dyn DynEngine| {
+                engine.check_cut(control, epoch, lane, cut, is_overdue).await
+            };
+            match dispatcher.on_engine(dispatcher.device_reactor(), check).await.ok().flatten() {
+                Some(lacks_device) => missing_since.extend(lacks_device.then_some((key, since))),
+                None => _ = hanging.insert(node),
             }
         }
         env.sleep_until(env.now().plus(RETRY_INTERVAL)).await;

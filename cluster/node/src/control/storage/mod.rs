@@ -102,6 +102,8 @@ pub(crate) struct NodeStorage<P: Platform> {
     missing_devices: MissingDevices,
     devices: Rc<Devices<P>>,
     device_timeout: Duration,
+    /// How long a missing device is awaited. `None` if only an operator may decide that.
+    grace: Option<Duration>,
     recorder: Rc<Recorder<P>>,
     /// The paths of the devices in the configuration at startup.
     configured: Vec<String>,
@@ -176,6 +178,7 @@ impl<P: Platform> NodeStorage<P> {
             checker: Rc::new(Checker::new(env.clone(), dispatcher.clone(), control.clone())),
             free_space: Rc::new(free_space),
             counters: Arc::default(),
+            grace: settings.config.repair.automatic.then_some(settings.config.repair.grace),
             planted: settings.planted,
             missing_devices: missing,
             env,
@@ -258,7 +261,7 @@ impl<P: Platform> NodeStorage<P> {
             self.control.clone(),
         ));
         env.spawn(audit::list_found_groups(env.clone(), self.control.clone()));
-        env.spawn(audit::check_cuts::<P>(env.clone(), dispatcher.clone(), self.control.clone()));
+        env.spawn(audit::check_cuts::<P>(env.clone(), dispatcher.clone(), self.control.clone(), self.grace));
         // The recovery of a group may need the space.
         self.replicas.sweep(&BTreeSet::new()).await;
         env.spawn(self.replicas.clone().run_sweeps(env.clone()));

@@ -14,8 +14,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::chunks::StoreError;
+use ashlar_engine::chunks::{ChunkStat, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneKey};
+use ashlar_engine::segment::UnseenStore;
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_state::{GroupId, State};
@@ -24,6 +25,8 @@ use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
 use super::inventory::{PoolInventory, unassigned};
+use crate::data::engine::unseen::unseen_store;
+use crate::data::interface::DynChunks;
 use crate::settings::Planted;
 
 /// The delay of a sweep, in which the owner closes a deleted group. It also limits the rate of sweeps.
@@ -38,9 +41,34 @@ const PART_ATTEMPTS: usize = 4;
 /// Returns true if `state` cannot tell whether the local chunks of `lane` are needed.
 fn is_retained(state: &State, lane: GroupId) -> bool {
     match state.catalog().group_of_lane(lane) {
-        Some((_, group)) => group.is_unconfirmed || state.has_local_cut(lane),
+        Some((_, group)) => group.is_unconfirmed || state.retains_local_history(lane),
         None => state.history().retains_unlisted(state.local_node(), lane),
     }
+}
+
+/// Returns the cuts of lane `key` on this node.
+fn local_cuts(state: &State, key: LaneKey) -> Vec<UnseenStore> {
+    state.local_cuts(GroupId(key.0)).map(unseen_store).collect()
+}
+
+/// Takes the chunks out of `ids` that may prove a rollback beyond one of `cuts`. Returns true if the lane has any.
+///
+/// A device may have returned a moment ago, so that the owner has not read its chunks yet.
+async fn spare_proofs(
+    pool: &dyn DynChunks,
+    key: LaneKey,
+    cuts: &[UnseenStore],
+    ids: &mut Vec<ChunkId>,
+) -> bool {
+    if cuts.is_empty() {
+        return false;
+    }
+    let may_have_proof = |chunk: &ChunkStat| {
+        cuts.iter().any(|it| it.store_number == chunk.id.ordinal && it.may_have_proof_in(chunk))
+    };
+    let proofs = pool.chunks_of_lane_where(key, &may_have_proof).await;
+    ids.retain(|id| !proofs.contains(id));
+    !proofs.is_empty()
 }
 
 /// Deletes the chunks that no longer belong on this node.
@@ -88,7 +116,7 @@ impl StoredReplicas {
             let may_rejoin = self.control.state().catalog().group_of_lane(group).is_some();
             let is_current = !may_rejoin || self.control.read_barrier().await.is_ok();
             let state = self.control.state();
-            if !is_current || state.has_local_cut(GroupId(key.0)) {
+            if !is_current || state.local_cuts(GroupId(key.0)).next().is_some() {
                 self.deleted.borrow_mut().insert(key);
             } else if state.stores_lane(GroupId(key.0)) {
                 self.discard_unassigned(key).await;
@@ -222,9 +250,11 @@ impl StoredReplicas {
             let is_unassigned = unassigned(&state, key);
             ids.retain(|id| is_unassigned(*id));
             let last_epoch = Epoch(state.lanes().writer(GroupId(key.0), 0).epoch);
-            let deleted = self
-                .dispatcher
-                .on_pool(async move |pool| pool.chunks().discard_chunks(&ids, last_epoch).await);
+            let cuts = local_cuts(&state, key);
+            let deleted = self.dispatcher.on_pool(async move |pool| {
+                spare_proofs(pool.chunks(), key, &cuts, &mut ids).await;
+                pool.chunks().discard_chunks(&ids, last_epoch).await
+            });
             let Some(deleted) = self.unless_paused(deleted).await else { return false };
             match deleted {
                 Ok(Ok(false)) => {}
@@ -240,14 +270,16 @@ impl StoredReplicas {
 
     /// Deletes the chunks `ids` and the fences of a lane that does not belong on this node in `state`.
     /// Returns false while deletions are paused.
-    async fn discard(&self, state: &State, key: LaneKey, ids: Vec<ChunkId>) -> Result<bool, StoreError> {
+    async fn discard(&self, state: &State, key: LaneKey, mut ids: Vec<ChunkId>) -> Result<bool, StoreError> {
         // If the group lives on, a later owner may make this node a replica node again.
         let lane = GroupId(key.0);
         let group = state.catalog().group_of_lane(lane).filter(|_| !self.planted.delete_on_lagging_state());
         let last_epoch = Epoch(group.map_or(u64::MAX, |_| state.lanes().writer(lane, 0).epoch));
+        let cuts = local_cuts(state, key);
         let deleted = self.dispatcher.on_pool(async move |pool| {
+            let has_proofs = spare_proofs(pool.chunks(), key, &cuts, &mut ids).await;
             pool.chunks().discard_chunks(&ids, last_epoch).await?;
-            pool.chunks().forget_lane(key, last_epoch).await
+            if has_proofs { Ok(()) } else { pool.chunks().forget_lane(key, last_epoch).await }
         });
         let Some(deleted) = self.unless_paused(deleted).await else { return Ok(false) };
         // A stopped reactor needs no retry.

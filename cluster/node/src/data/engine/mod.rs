@@ -13,7 +13,7 @@ pub(super) mod pool;
 mod served;
 mod shared_space;
 
-mod unseen;
+pub(crate) mod unseen;
 pub(super) mod verifier;
 
 use std::cell::RefCell;

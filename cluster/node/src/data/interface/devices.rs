@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::service::LocalBoxFuture;
-use ashlar_engine::chunks::{Chunks, StoreError, StoreInfo};
+use ashlar_engine::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use ashlar_engine::store::pool::{Capacity, Pool, PoolDevice, PoolError};
 use ashlar_engine::store::{Attachment, BackingReport, OpenError, StateError, StoreStatus, StoredState};
@@ -102,6 +102,8 @@ interface! {
         fn lanes_on(&self, device: Uuid) -> BTreeSet<LaneKey>;
         async fn parts(&self) -> BTreeMap<LaneKey, Vec<ChunkId>>;
         async fn chunks_of_lane(&self, key: LaneKey) -> Vec<ChunkId>;
+        async fn chunks_of_lane_where(&self, key: LaneKey, condition: &'a dyn Fn(&ChunkStat) -> bool)
+            -> Vec<ChunkId>;
         async fn discard_chunks(&self, ids: &'a [ChunkId], last_epoch: Epoch) -> Result<bool, StoreError>;
         async fn forget_lane(&self, key: LaneKey, last_epoch: Epoch) -> Result<(), StoreError>;
     }

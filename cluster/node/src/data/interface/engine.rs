@@ -52,8 +52,14 @@ interface! {
         fn new_buffers(&self, plan: PoolPlan) -> BufPool = self.env().pool(plan);
         fn new_coordinator(&self, control: ControlHandle, group_epoch: u64) -> Rc<dyn Coordinator>
             = Rc::new(self.coordinator(control, group_epoch));
-        async fn check_cut(&self, control: ControlHandle, group_epoch: u64, lane: GroupId, cut: LaneCut) -> bool
-            = self.coordinator(control, group_epoch).check_cut(lane, cut);
+        async fn check_cut(
+            &self,
+            control: ControlHandle,
+            group_epoch: u64,
+            lane: GroupId,
+            cut: LaneCut,
+            is_overdue: bool,
+        ) -> Option<bool> = self.coordinator(control, group_epoch).check_cut(lane, cut, is_overdue);
 
         async fn exclusive_bytes(&self, key: LaneKey, snapshots: &'a BTreeSet<u64>) -> BTreeMap<u64, u64>;
         fn forget_exclusive_bytes(&self, key: LaneKey) = self.exclusive_space().forget(key);

@@ -3,8 +3,7 @@
 //! 1. **Safety.** Nodes and devices are lost, and nodes return late, join, drain and leave, while the tenants
 //!    and the nemesis run.
 //! 2. **Healing.** Without an operator, all groups must return to their replica counts, all obsolete chunks must
-//!    be deleted, and the planner must stop. The one exception is a node whose lost disk may have the proof of a
-//!    rollback. It retains some chunks until the operator gives that disk up.
+//!    be deleted, and the planner must stop.
 //! 3. **Audit.** The operator removes the records of lost nodes and devices. The rest is as in the cluster
 //!    scenario.
 //!
@@ -23,7 +22,6 @@ use std::time::Duration;
 
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Failure, Report};
-use ashlar_state::State;
 use futures_lite::future::{or, zip};
 
 use super::Scenario;
@@ -120,13 +118,6 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
         .await;
     scenario.calm_disks();
     checks::await_quiet(bed).await;
-    // A node retains the chunks that may prove a rollback until the owner has read all its devices.
-    for admin in &mut scenario.disks {
-        let has_cut = |state: &State| !state.groups_with_unchecked_cuts(state.local_node()).is_empty();
-        if admin.machine().state().is_some_and(|state| has_cut(&state)) {
-            bed.in_time("replacing lost devices", admin.replace_lost_devices()).await;
-        }
-    }
     checks::await_exact_chunks(bed).await;
     for machine in bed.machines.iter().filter(|machine| !machine.is_member()) {
         bed.in_time("removing a lost node", admin::remove(bed, machine, false)).await;

@@ -64,6 +64,9 @@ pub fn run(test: &str, seed: u64, case: Case) -> Result<Report, Failure> {
             if case == Case::ReturnWithOtherStore {
                 node.placement.rebalance = false;
             }
+            if case == Case::ReturnWithoutDisk {
+                node.repair.grace = Duration::from_secs(15);
+            }
             if case == Case::ShardNodeWithoutDisk {
                 (node.lanes.checkpoint_bytes, node.repair.grace) = (512 << 10, Duration::from_secs(15));
                 node.placement.rebalance = false;
@@ -156,7 +159,6 @@ async fn play(script: &mut Script, case: Case) {
                 let is_unread = |state: &State| state.unchecked_cuts().next().is_some();
                 let has_cut = bed.state().is_some_and(|state| is_unread(&state));
                 script.ensure("cut", has_cut, "the cut has ended although a disk is missing").await;
-                disks.replace_lost_devices().await;
             }
             Case::ShardNodeWithoutDisk => {
                 let filler = script.filler(3 << 20).await;
@@ -167,8 +169,6 @@ async fn play(script: &mut Script, case: Case) {
                 let has_shards = script.group().shard_layout.regular_store(node).is_some();
                 script.ensure("healing", has_shards, "the node has lost its shard").await;
                 filler.verify().await;
-                // The node retains the chunks at the cut until then.
-                disks.replace_lost_devices().await;
             }
         }
     };

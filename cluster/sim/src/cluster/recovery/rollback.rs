@@ -13,7 +13,7 @@ use ashlar_state::{Action, LaneCut, NodeRole};
 use crate::cluster::dedup::optimize;
 use crate::cluster::directed::{Script, run_adjusted};
 use crate::cluster::encryption::FIRST_KEY;
-use crate::cluster::healing::checks::{await_repair, chunks_on};
+use crate::cluster::healing::checks::{await_exact_chunks, await_repair, chunks_on};
 use crate::cluster::testbed::Testbed;
 use crate::host::Tolerance;
 use crate::nodes::Planted;
@@ -32,22 +32,28 @@ pub enum Return {
     DiskByDisk,
     /// It takes writes without the disk that has the proof, which returns later.
     WithoutProof,
+    /// It has left the group, and lacks the disk that has the proof for longer than the grace period. It must empty its other disk.
+    AfterGracePeriod,
 }
 
 /// Rolls one of 2 replica nodes back, and has the group continue on it. The group must stop once the other node is back
-/// with all its disks. Unless that node has taken writes meanwhile, its history must still be complete.
+/// with all its disks. Unless that node has taken writes meanwhile, or a disk was overdue, its history must still be complete.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn run(test: &str, seed: u64, case: Return) -> Result<Report, Failure> {
     let lacks_key = matches!(case, Return::WithoutKey | Return::WithoutKeyAfterRemoval);
-    let has_third_store = matches!(case, Return::WithoutKeyAfterRemoval | Return::DiskByDisk);
+    let has_third_store =
+        matches!(case, Return::WithoutKeyAfterRemoval | Return::DiskByDisk | Return::AfterGracePeriod);
     let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
         (group.replicas, group.min_replicas, group.lanes, group.is_thin) = (2, DEFAULT_MINIMUM, 1, true);
         for node in &mut *nodes {
             node.master_key = lacks_key.then_some(FIRST_KEY);
             (node.devices, node.placement.rebalance) = (if lacks_key { 1 } else { 2 }, false);
             node.repair.bandwidth = (case == Return::DiskByDisk).then_some(Bytes::from_kib(8));
+            if case == Return::AfterGracePeriod {
+                node.repair.grace = Duration::from_secs(5);
+            }
         }
         if !has_third_store {
             (nodes[2].roles, nodes[2].devices) = (&[NodeRole::Control, NodeRole::Gateway], 0);
@@ -60,7 +66,7 @@ pub fn run(test: &str, seed: u64, case: Return) -> Result<Report, Failure> {
         let disruption = bed.disrupt();
         roll_back(script, &victim, &third, 3).await;
         let cut =
-            || third.state()?.lanes().cuts_of(script.group().id).iter().find(|it| it.node == node).copied();
+            || third.state()?.lanes().cuts_of(script.group().id).iter().find(|it| it.node == node).cloned();
         bed.in_time("the takeover from one replica", bed.wait_until(|| cut().is_some())).await;
         let LaneCut { segment, .. } = cut().expect("it was awaited");
         if has_third_store {
@@ -93,12 +99,19 @@ pub fn run(test: &str, seed: u64, case: Return) -> Result<Report, Failure> {
                 let is_retained = before.iter().all(|it| after.contains(it));
                 script.ensure("script", script.group().is_stored_on(node), "the store was removed").await;
                 script.ensure("cut", is_retained, "the node has lost chunks of its history").await;
+            } else if case == Return::AfterGracePeriod {
+                await_exact_chunks(bed).await;
             } else {
                 await_repair(bed).await;
             }
             let is_pending = cut().is_some_and(|cut| !cut.has_diverged);
             script.ensure("cut", is_pending, "the cut was decided without the proof").await;
             late.iter().for_each(|(path, disk)| intact.bays.plug(path, *disk));
+            if case == Return::AfterGracePeriod {
+                // The sweep of a startup comes before the owner has read the disk.
+                intact.crash(Crash::Process);
+                intact.start();
+            }
         }
         let has_diverged = || cut().is_some_and(|cut| cut.has_diverged);
         bed.in_time("detecting the rollback", bed.wait_until(has_diverged)).await;
@@ -109,9 +122,10 @@ pub fn run(test: &str, seed: u64, case: Return) -> Result<Report, Failure> {
         if case == Return::DiskByDisk {
             script.submit(Action::DrainNode { node, draining: false }).await;
         }
-        let kept = if is_mixed { &victim } else { &intact };
+        let has_history = !is_mixed && case != Return::AfterGracePeriod;
+        let kept = if has_history { &intact } else { &victim };
         bed.follow(&third, remedy, &[("NODE", kept.name.as_str())]).await;
-        if !is_mixed {
+        if has_history {
             script.audit().await;
         }
         drop(disruption);

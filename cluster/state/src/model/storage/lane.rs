@@ -46,7 +46,7 @@ pub enum LaneDoubt {
 
 /// The place at which a recovery has ended the log on the evidence of one replica, without seeing that on `node`. If
 /// the former was rolled back, the latter has acknowledged writes beyond it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LaneCut {
     /// The node whose chunks the owner has yet to compare with the cut.
@@ -67,6 +67,30 @@ pub struct LaneCut {
     /// has taken writes while a device was missing, or has received the cut with a disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_mixed: bool,
+    /// Present once the cut is *overdue*: a device of the node has been missing for the grace period. The node then retains only
+    /// the chunks that may prove a rollback, except for those listed here, which the owner has read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub examined: Option<Vec<ExaminedChunk>>,
+}
+
+impl LaneCut {
+    /// Maximum number of chunks in [`Self::examined`]. Further ones take their places once they have been deleted.
+    pub const EXAMINED_MAX: usize = 16;
+
+    /// Returns true if a salvage can return to the history of the node.
+    pub fn can_be_returned_to(&self) -> bool {
+        !self.is_mixed && self.examined.is_none()
+    }
+}
+
+/// A log chunk in the store of a [`LaneCut`] that has no proof of a rollback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ExaminedChunk {
+    /// The number of its segment.
+    pub segment: u64,
+    /// Its creation number.
+    pub creation: u64,
 }
 
 /// Orders the records of a lane. No two of them have the same version.
@@ -217,5 +241,14 @@ pub enum LaneUpdate {
         epoch: u64,
         /// True if the owner has read all devices, which ends the cut. Otherwise it is about to use the other devices.
         is_complete: bool,
+    },
+    /// A device of the node of a [`LaneCut`] has been missing for the grace period. The node need no longer retain its history.
+    CutOverdue {
+        /// See [`LaneCut::node`].
+        node: NodeId,
+        /// See [`LaneCut::epoch`].
+        epoch: u64,
+        /// Replaces [`LaneCut::examined`].
+        examined: Vec<ExaminedChunk>,
     },
 }

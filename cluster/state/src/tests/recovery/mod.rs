@@ -420,7 +420,7 @@ fn cut_stays_for_each_store_until_that_is_read() {
     let vacated = vacate(&state, "db", 0b10);
     perform(&mut state, N1, vacated);
     state.set_local_node(N2);
-    assert!(!db(&state).is_stored_on(N2) && state.has_local_cut(db(&state).id));
+    assert!(!db(&state).is_stored_on(N2) && state.retains_local_history(db(&state).id));
 }
 
 #[test]
@@ -438,6 +438,23 @@ fn only_a_node_that_has_taken_writes_gets_further_cuts() {
 }
 
 #[test]
+fn overdue_cut_releases_the_history_but_still_stops_the_group() {
+    let mut state = storage_cluster_of(3);
+    perform(&mut state, N1, create("db"));
+    let lane = db(&state).id;
+    cuts_after(&mut state, cut(5, 0b010, 0));
+    let examined = vec![ExaminedChunk { segment: 3, creation: 0 }; 100];
+    assert_eq!(cuts_after(&mut state, LaneUpdate::CutOverdue { node: N2, epoch: 5, examined }).len(), 1);
+    state.set_local_node(N2);
+    assert!(!state.retains_local_history(lane));
+    let lengths = state.local_cuts(lane).map(|cut| cut.examined.as_ref().map(Vec::len));
+    assert!(lengths.eq([Some(LaneCut::EXAMINED_MAX)]));
+    step(&mut state, N1, RecoveryAction::ReportDivergence { lane, node: N2, epoch: 5 }).unwrap();
+    let salvage = |node| RecoveryAction::Salvage { group: name("db"), keep: Some(node), replicas: 0b111 };
+    assert_eq!([N2, N1].map(|node| step(&mut state, N1, salvage(node)).is_ok()), [false, true]);
+}
+
+#[test]
 fn cut_follows_a_moved_disk() {
     const N4: NodeId = NodeId(4);
     let mut before = storage_cluster_of(4);
@@ -452,7 +469,7 @@ fn cut_follows_a_moved_disk() {
             Action::AddDevice(NewDevice { path: "/moved".into(), ..device_on(N2, "/d") }),
         );
         state.set_local_node(to);
-        assert!(state.has_local_cut(lane));
+        assert!(state.retains_local_history(lane));
         step(&mut state, N1, RecoveryAction::ReportDivergence { lane, node: to, epoch: 5 }).unwrap();
         assert_eq!(state.divergence(db(&state)).map(|cut| cut.node), Some(to));
         let salvage = RecoveryAction::Salvage { group: name("db"), keep: Some(to), replicas: 0b111 };

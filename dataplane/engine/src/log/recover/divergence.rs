@@ -7,7 +7,7 @@ use super::scan::{Chain, Scan};
 use super::{ReadLog, RecoverError};
 use crate::chunks::{ChunkStat, Chunks, Inventory, select_chunks_from};
 use crate::encryption::LaneCipher;
-use crate::ids::LaneId;
+use crate::ids::{ChunkId, LaneId};
 use crate::log::{Coordinator, Planted, RunEnd};
 use crate::segment::{Cut, Replica, Replicas};
 use crate::slices::SLICE_ITEMS;
@@ -37,12 +37,15 @@ impl<C: Chunks> ReadLog<C> {
 }
 
 /// The result of comparing a node's chunks with a [`Cut`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Comparison {
     /// All devices were read, and no readable record proves a divergence.
     Agrees,
     /// The devices that were read have no proof, but another is missing.
-    Incomplete,
+    Incomplete {
+        /// The chunks that might have had a proof, and were read to their ends.
+        examined: Vec<ChunkId>,
+    },
     /// The node does not respond, or has no device that works.
     Unreachable,
     /// A record proves that the first record beyond the cut was acknowledged.
@@ -58,33 +61,42 @@ pub(crate) async fn compare_with_cut<C: Chunks>(
 ) -> Comparison {
     let list = || store.refresh_range(lane.key, cut.segment.0..=u64::MAX);
     let Ok(mut before) = list().await else { return Comparison::Unreachable };
+    let mut examined = Vec::new();
     // The second attempt tells a lost connection from a lost device.
     for _ in 0..2 {
-        let found = search(store, lane, cipher, cut).await;
+        examined.clear();
+        let found = search(store, lane, cipher, cut, &mut examined).await;
         if found == Comparison::Diverges {
             return found;
         }
         // A device that has left during the search has taken its chunks along.
         let Ok(after) = list().await else { return Comparison::Unreachable };
         match (found, before == Inventory::Partial, after == Inventory::Partial) {
-            (Comparison::Agrees, false, false) => return found,
+            (Comparison::Agrees, false, false) => return Comparison::Agrees,
             (Comparison::Agrees, true, true) => break,
             _ => before = after,
         }
     }
-    if store.can_hold(0) { Comparison::Incomplete } else { Comparison::Unreachable }
+    if store.can_hold(0) { Comparison::Incomplete { examined } } else { Comparison::Unreachable }
 }
 
 /// Searches the listed chunks of `store` for a record that was sent after the first one beyond `cut` had been acknowledged.
-/// A record proves nothing about those that were in flight with it, and a corrupt one proves nothing at all.
-async fn search<C: Chunks>(store: &C, lane: LaneId, cipher: &LaneCipher, cut: Cut) -> Comparison {
+/// A record proves nothing about those that were in flight with it, and a corrupt one proves nothing at all. Adds the chunks
+/// without such a record to `examined`.
+async fn search<C: Chunks>(
+    store: &C,
+    lane: LaneId,
+    cipher: &LaneCipher,
+    cut: Cut,
+    examined: &mut Vec<ChunkId>,
+) -> Comparison {
     let mut is_candidate = |stat: &ChunkStat| cut.may_be_exceeded_by(stat);
-    let mut result = Comparison::Agrees;
+    let mut is_complete = true;
     for stat @ ChunkStat { id, .. } in
         select_chunks_from(store, lane, cut.segment.0, SLICE_ITEMS, &mut is_candidate).await
     {
         let Some(chunk) = store.open(id) else {
-            result = Comparison::Incomplete;
+            is_complete = false;
             continue;
         };
         let limit = stat.sealed.map_or(store.info().chunk_bytes, |seal| seal.length);
@@ -107,8 +119,10 @@ async fn search<C: Chunks>(store: &C, lane: LaneId, cipher: &LaneCipher, cut: Cu
             chain.advance(&record);
         }
         if scan.is_interrupted() {
-            result = Comparison::Incomplete;
+            is_complete = false;
+        } else {
+            examined.push(id);
         }
     }
-    result
+    if is_complete { Comparison::Agrees } else { Comparison::Unreachable }
 }

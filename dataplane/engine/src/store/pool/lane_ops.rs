@@ -105,11 +105,20 @@ impl<E: Env, D: Disk> Pool<E, D> {
 
     /// Returns the replicas and the shards of lane `key`.
     pub async fn chunks_of_lane(&self, key: LaneKey) -> Vec<ChunkId> {
+        self.chunks_of_lane_where(key, &|_| true).await
+    }
+
+    /// Returns those replicas and shards of lane `key` that meet `condition`.
+    pub async fn chunks_of_lane_where(
+        &self,
+        key: LaneKey,
+        condition: &dyn Fn(&ChunkStat) -> bool,
+    ) -> Vec<ChunkId> {
         let lanes: Vec<_> = self.inner.locations.borrow().lanes().filter(|lane| lane.key == key).collect();
         let mut ids = Vec::new();
         for lane in lanes {
             let note = |stat: &ChunkStat| {
-                ids.push(stat.id);
+                ids.extend(condition(stat).then_some(stat.id));
                 false
             };
             select_chunks(self, lane, SLICE_ITEMS, note).await;
