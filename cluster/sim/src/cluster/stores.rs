@@ -363,6 +363,40 @@ pub fn throttled_move(test: &str, seed: u64) -> Measured {
     })
 }
 
+/// Lowers the replica count of a group whose remaining replicas take more than 10 s to verify. The status must show the progress,
+/// and the surplus store must stay until the end. Measures how long the command takes.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn slow_lowering(test: &str, seed: u64) -> Measured {
+    let throttle = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        group.is_thin = true;
+        nodes.iter_mut().for_each(|node| node.repair.bandwidth = Some(Bytes::from_kib(128)));
+    };
+    run_adjusted(test, seed, 3, Planted::default(), throttle, async |script| {
+        let (bed, filler) = (&script.bed, script.filler(2 << 20).await);
+        let began = bed.now();
+        script.submit(set_replicas(script.tenant.name(), 2, 1)).await;
+        let (took, mut shown) = (bed.now().since(began), Vec::new());
+        let watch = async {
+            while script.group().layout.is_moving() {
+                let status = script.owner().status().await.expect("the node is up");
+                shown.extend(status.rebuild.map(|it| (it.done_bytes, it.total_bytes)));
+                bed.sleep(Duration::from_secs(1)).await;
+            }
+        };
+        bed.in_time("the verification", watch).await;
+        let is_slow = bed.now().since(began) > Duration::from_secs(10);
+        shown.retain(|(done_bytes, total_bytes)| (1..*total_bytes).contains(done_bytes));
+        let advances = shown.windows(2).filter(|pair| pair[0].0 < pair[1].0).count();
+        let message = format!("{:?} in all; the status has shown {shown:?}", bed.now().since(began));
+        script.ensure("progress", is_slow && advances >= 3, message).await;
+        await_exact_chunks(bed).await;
+        filler.verify().await;
+        took
+    })
+}
+
 /// Has a host with one path use `gateway` until the group is there, or for `time`. Returns the time of the move.
 async fn use_gateway(script: &Script, gateway: &Rc<Machine>, time: Duration) -> Option<Duration> {
     let (bed, probes) = (&script.bed, script.probes(std::slice::from_ref(gateway)).await);

@@ -22,6 +22,11 @@ fn stores_move_within_the_budget() {
 }
 
 #[test]
+fn stores_are_reduced_at_once_however_long_their_verification_takes() {
+    assert_pair_within(Duration::from_secs(1), |seed| stores::slow_lowering("stores_are_reduced", seed));
+}
+
+#[test]
 fn stores_follow_a_host_without_flapping() {
     assert_pair_within(Duration::from_secs(10), |seed| stores::locality("stores_follow", seed));
 }
