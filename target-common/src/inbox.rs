@@ -19,6 +19,7 @@ impl<R> Default for Inbox<R> {
 impl<R> Inbox<R> {
     /// Appends a message and wakes the connection's task.
     pub fn push(&self, reply: R) {
+        ashlar_env::spawn::count_visit();
         self.replies.borrow_mut().push_back(reply);
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();

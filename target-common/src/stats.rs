@@ -174,6 +174,7 @@ impl VolumeStats {
     /// Returns the counters of `volume`, creating them on first use.
     #[must_use]
     pub fn counter(&self, volume: VolumeId) -> Rc<VolumeCounter> {
+        ashlar_env::spawn::count_visit();
         Rc::clone(&self.0.borrow_mut().entry(volume).or_default().counter)
     }
 

@@ -1,13 +1,21 @@
-//! The targets of a configuration, by name.
+//! The targets or the hosts of a configuration, by name.
 
 use std::cmp::Ordering;
 use std::ops::Index;
 use std::sync::Arc;
 
+use ashlar_env::spawn::count_visit;
+
+/// A name and its value.
+type Entry<T> = Arc<(String, Arc<T>)>;
+
 /// An ordered map whose clones share their entries, so that the changes between two configurations are found by comparing
-/// pointers. A clone, an insertion and a comparison take a few nanoseconds per entry.
+/// pointers. The first change of a clone, an insertion and a comparison take a few nanoseconds per entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TargetMap<T>(Vec<Arc<(String, T)>>);
+pub struct TargetMap<T>(Arc<Vec<Entry<T>>>);
+
+/// The number of volumes that a reactor opens in one step of an update. Each takes up to some tens of microseconds.
+pub const SLICE_VOLUMES: usize = 64;
 
 /// An entry that was added, removed or replaced. Its two values may be equal.
 #[derive(Debug)]
@@ -22,7 +30,12 @@ pub struct Change<'a, T> {
 
 impl<T: Clone> TargetMap<T> {
     fn position(&self, name: &str) -> Result<usize, usize> {
+        count_visit();
         self.0.binary_search_by(|entry| entry.0.as_str().cmp(name))
+    }
+
+    fn entries_mut(&mut self) -> &mut Vec<Entry<T>> {
+        Arc::make_mut(&mut self.0)
     }
 
     /// Returns true if there are no targets.
@@ -44,10 +57,28 @@ impl<T: Clone> TargetMap<T> {
         Some((name, target))
     }
 
+    /// Returns the target `name` without copying it.
+    #[must_use]
+    pub fn get_shared(&self, name: &str) -> Option<Arc<T>> {
+        Some(Arc::clone(&self.0[self.position(name).ok()?].1))
+    }
+
+    /// Shares the entry `name` with `other`, if both maps have the same value for it.
+    pub fn share_if_equal(&mut self, name: &str, other: &Self)
+    where
+        T: PartialEq,
+    {
+        if let (Ok(own), Ok(theirs)) = (self.position(name), other.position(name))
+            && self.0[own] == other.0[theirs]
+        {
+            self.entries_mut()[own] = Arc::clone(&other.0[theirs]);
+        }
+    }
+
     /// Returns the target `name`, which is no longer shared then.
     pub fn get_mut(&mut self, name: &str) -> Option<&mut T> {
         let at = self.position(name).ok()?;
-        Some(&mut Arc::make_mut(&mut self.0[at]).1)
+        Some(Arc::make_mut(&mut Arc::make_mut(&mut self.entries_mut()[at]).1))
     }
 
     /// Returns the entries in order.
@@ -61,46 +92,50 @@ impl<T: Clone> TargetMap<T> {
         last: Option<&str>,
     ) -> impl Iterator<Item = (&'a String, &'a T)> + use<'a, T> {
         let first = self.0.partition_point(|entry| Some(entry.0.as_str()) <= last);
-        self.0[first..].iter().map(|entry| (&entry.0, &entry.1))
+        self.0[first..].iter().inspect(|_| count_visit()).map(|entry| (&entry.0, &*entry.1))
     }
 
     /// Returns the names in order.
     pub fn keys(&self) -> impl Iterator<Item = &String> {
-        self.0.iter().map(|entry| &entry.0)
+        self.iter().map(|(name, _)| name)
     }
 
     /// Returns the targets, ordered by name.
     pub fn values(&self) -> impl Iterator<Item = &T> {
-        self.0.iter().map(|entry| &entry.1)
+        self.iter().map(|(_, target)| target)
     }
 
     /// Returns the targets, which are no longer shared then.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.0.iter_mut().map(|entry| &mut Arc::make_mut(entry).1)
+        self.entries_mut().iter_mut().map(|entry| Arc::make_mut(&mut Arc::make_mut(entry).1))
     }
 
     /// Adds or replaces a target.
     pub fn insert(&mut self, name: String, target: T) {
-        match self.position(&name) {
-            Ok(at) => self.0[at] = Arc::new((name, target)),
-            Err(at) => self.0.insert(at, Arc::new((name, target))),
+        let (position, entry) = (self.position(&name), Arc::new((name, Arc::new(target))));
+        match position {
+            Ok(at) => self.entries_mut()[at] = entry,
+            Err(at) => self.entries_mut().insert(at, entry),
         }
     }
 
     /// Removes and returns the target `name`.
     pub fn remove(&mut self, name: &str) -> Option<T> {
         let at = self.position(name).ok()?;
-        Some(Arc::unwrap_or_clone(self.0.remove(at)).1)
+        Some(Arc::unwrap_or_clone(Arc::unwrap_or_clone(self.entries_mut().remove(at)).1))
     }
 
     /// Removes all targets.
     pub fn clear(&mut self) {
-        self.0.clear();
+        *self = Self::default();
     }
 
     /// Returns the entries that this map and `earlier` do not share, ordered by name.
     pub fn changes_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = Change<'a, T>> {
         let (mut old, mut new) = (earlier.0.as_slice(), self.0.as_slice());
+        if Arc::ptr_eq(&self.0, &earlier.0) {
+            (old, new) = (&[], &[]);
+        }
         std::iter::from_fn(move || {
             let shared = old.iter().zip(new).take_while(|(old, new)| Arc::ptr_eq(old, new)).count();
             (old, new) = (&old[shared..], &new[shared..]);
@@ -109,8 +144,8 @@ impl<T: Clone> TargetMap<T> {
             let after = if order.is_ge() { new.split_off_first() } else { None };
             Some(Change {
                 name: &before.or(after)?.0,
-                before: before.map(|it| &it.1),
-                after: after.map(|it| &it.1),
+                before: before.map(|it| &*it.1),
+                after: after.map(|it| &*it.1),
             })
         })
     }
@@ -118,7 +153,7 @@ impl<T: Clone> TargetMap<T> {
 
 impl<T> Default for TargetMap<T> {
     fn default() -> Self {
-        Self(Vec::new())
+        Self(Arc::default())
     }
 }
 

@@ -2,7 +2,9 @@
 
 use core::fmt;
 use core::net::SocketAddr;
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_env::share::ProjectNumber;
@@ -16,6 +18,29 @@ pub struct Targets {
     pub targets: TargetMap<Target>,
     /// The portals on which this node listens.
     pub portals: Vec<Portal>,
+}
+
+/// The latest configuration of a reactor. Its sessions share this handle, so that a change need not visit them.
+#[derive(Clone, Debug, Default)]
+pub struct CurrentTargets(Rc<RefCell<Arc<Targets>>>);
+
+impl CurrentTargets {
+    /// Returns the configuration.
+    #[must_use]
+    pub fn get(&self) -> Arc<Targets> {
+        Arc::clone(&self.0.borrow())
+    }
+
+    /// Replaces the configuration, for all clones of this handle.
+    pub fn set(&self, targets: Arc<Targets>) {
+        self.0.replace(targets);
+    }
+}
+
+impl From<Arc<Targets>> for CurrentTargets {
+    fn from(targets: Arc<Targets>) -> Self {
+        Self(Rc::new(RefCell::new(targets)))
+    }
 }
 
 impl Targets {

@@ -8,7 +8,7 @@ pub use ashlar_crypto::interchange::{DhchapKey, Hash, TlsKey};
 use ashlar_env::share::ProjectNumber;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
-pub use ashlar_target_common::target_map::TargetMap;
+pub use ashlar_target_common::target_map::{SLICE_VOLUMES, TargetMap};
 pub use ashlar_tls::Peer as TlsPeer;
 
 /// The well-known NQN of the discovery subsystem.
@@ -34,7 +34,7 @@ pub struct Targets {
     /// Other NVMe/TCP discovery services, listed as referrals in the Discovery log page.
     pub referrals: Vec<SocketAddr>,
     /// The credentials of hosts, by NQN. They apply even to a subsystem that allows any host, within their [`Scope`].
-    pub hosts: BTreeMap<String, HostCredentials>,
+    pub hosts: TargetMap<HostCredentials>,
 }
 
 impl Targets {

@@ -6,6 +6,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{AddAssign, Index, RangeBounds, SubAssign};
 
+use ashlar_env::spawn::count_visit;
 use rpds::RedBlackTreeMapSync;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -56,6 +57,7 @@ fn typed<'a, K, V: Any>((key, value): (&'a K, &'a Erased)) -> (&'a K, &'a V) {
 fn step<T>(item: T) -> T {
     #[cfg(test)]
     std::hint::black_box(Box::new(0_u8));
+    count_visit();
     item
 }
 
@@ -77,6 +79,7 @@ impl<K: Ord, V: Value> Map<K, V> {
 
     /// Returns the value of `key`.
     pub fn get(&self, key: &K) -> Option<&V> {
+        count_visit();
         self.0.get(key).map(Erased::get)
     }
 
@@ -87,6 +90,7 @@ impl<K: Ord, V: Value> Map<K, V> {
 
     /// Returns true if `key` has an entry.
     pub fn contains_key(&self, key: &K) -> bool {
+        count_visit();
         self.0.contains_key(key)
     }
 

@@ -22,6 +22,55 @@ pub fn yield_now() -> impl Future<Output = ()> {
     YieldNow { yielded: false }
 }
 
+/// Divides a long walk into slices, between which the other tasks of the reactor run.
+pub struct Pacer {
+    slice_items: usize,
+    items: usize,
+}
+
+impl Pacer {
+    /// Creates a pacer whose slices have `slice_items` items.
+    #[must_use]
+    pub const fn new(slice_items: usize) -> Self {
+        Self { slice_items, items: 0 }
+    }
+
+    /// Counts one item, and lets other tasks run if it completes a slice.
+    pub async fn step(&mut self) {
+        self.advance(1).await;
+    }
+
+    /// Counts `items`, and lets other tasks run if they complete a slice.
+    pub async fn advance(&mut self, items: usize) {
+        self.items += items;
+        if self.items >= self.slice_items {
+            self.items = 0;
+            yield_now().await;
+        }
+    }
+}
+
+#[cfg(feature = "testing")]
+// architecture: allows thread_local, because nothing is decided by what was counted
+thread_local! {
+    static VISITS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
+/// Counts the visit of one object, such as a volume or a connection. The collections of those objects call this, so that the
+/// simulator can tell whether a step grows with their number. Does nothing without the feature `testing`.
+#[inline]
+pub fn count_visit() {
+    #[cfg(feature = "testing")]
+    VISITS.set(VISITS.get() + 1);
+}
+
+/// Returns the number of visits on this thread since the previous call.
+#[cfg(feature = "testing")]
+#[must_use]
+pub fn take_visits() -> u64 {
+    VISITS.take()
+}
+
 struct YieldNow {
     yielded: bool,
 }

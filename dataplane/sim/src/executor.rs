@@ -17,6 +17,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use ashlar_env::Instant;
+use ashlar_env::spawn::take_visits;
 
 use crate::env::SimEnv;
 use crate::env::mesh::SimMesh;
@@ -303,7 +304,13 @@ fn poll(world: &Rc<World>, id: TaskId) {
     let (node, reactor) = (u64::from(task.node.0), u64::from(task.reactor));
     drop(tasks);
     world.log(Kind::Poll, id, node, reactor);
+    let _ = take_visits();
     let ended = future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
+    if let visits @ 1.. = take_visits() {
+        let mut longest_steps = world.longest_steps.borrow_mut();
+        let longest = longest_steps.entry(world.running_on.get()).or_default();
+        *longest = visits.max(*longest);
+    }
     if ended {
         let task = world.tasks.borrow_mut().remove(id);
         drop(task);
@@ -620,6 +627,12 @@ impl Control {
         self.world.net.borrow_mut().sends.remove(&node).unwrap_or_default()
     }
 
+    /// Returns the most [visits](ashlar_env::spawn::count_visit) in one poll of a task of `reactor` since the previous call.
+    #[must_use]
+    pub fn take_longest_step(&self, node: NodeId, reactor: u16) -> u64 {
+        self.world.longest_steps.borrow_mut().remove(&(node, reactor)).unwrap_or(0)
+    }
+
     /// Returns a generator for the test's own decisions, derived from the seed and `label`.
     #[must_use]
     pub fn rng(&self, label: &str) -> RefCell<Prng> {
@@ -635,5 +648,15 @@ impl Control {
     /// Fails the run with `check`, unless it has already failed.
     pub fn fail(&self, check: &str, message: impl Into<String>) {
         self.world.fail(check, message.into());
+    }
+}
+
+/// Runs `work` to its end at once, outside any executor. It may yield, but must wait for nothing.
+pub fn run_to_end<T>(work: impl Future<Output = T>) -> T {
+    let mut work = std::pin::pin!(work);
+    loop {
+        if let std::task::Poll::Ready(output) = work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return output;
+        }
     }
 }

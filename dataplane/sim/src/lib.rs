@@ -50,7 +50,7 @@ pub use env::mesh::SimMesh;
 pub use env::rdma;
 pub use env::stream::SimStream;
 pub use event::{Event, EventLog, Kind};
-pub use executor::{Control, Failure, Report, Sim};
+pub use executor::{Control, Failure, Report, Sim, run_to_end};
 pub use faults::{DiskFaults, Profile};
 pub use marks::Marks;
 pub use planted::Planted;

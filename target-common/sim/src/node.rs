@@ -223,7 +223,7 @@ impl Service {
         }
         let subsystems = Arc::new(self.subsystems(&reactors[0].volumes));
         for reactor in &reactors {
-            reactor.nvme.set_targets(&subsystems, |id| reactor.volume(id));
+            ashlar_sim::run_to_end(reactor.nvme.set_targets(&subsystems, |id| reactor.volume(id)));
         }
         let mut instance = Instance { reactors, idle_tasks_max: 0 };
         instance.set_iscsi_targets(self.iscsi_targets(&instance));
@@ -337,7 +337,7 @@ impl Instance {
     pub fn set_iscsi_targets(&self, targets: ashlar_iscsi::view::Targets) {
         let targets = Arc::new(targets);
         for reactor in &self.reactors {
-            reactor.iscsi.set_targets(&targets, |id| reactor.volume(id));
+            ashlar_sim::run_to_end(reactor.iscsi.set_targets(&targets, |id| reactor.volume(id)));
         }
     }
 

@@ -146,7 +146,7 @@ impl Fixture {
             Arc::new(Shared::default()),
             1,
         );
-        server.set_targets(&Arc::new(targets(&volume)), |_| Some(volume.clone()));
+        ashlar_sim::run_to_end(server.set_targets(&Arc::new(targets(&volume)), |_| Some(volume.clone())));
         server.listen(ADDRESS).expect("the address is free");
         let digests = Digests { header: how & 1 != 0, data: how & 2 != 0 };
         let mut fixture = Self {

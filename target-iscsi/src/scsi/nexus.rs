@@ -198,7 +198,7 @@ impl Nexus {
 
 impl Drop for Nexus {
     fn drop(&mut self) {
-        self.shared.end(self.state.issuer.session);
+        self.shared.end(&self.state);
     }
 }
 

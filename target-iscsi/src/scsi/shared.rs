@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use ashlar_env::spawn::{Pacer, count_visit};
 use ashlar_env::units::VolumeId;
 use ashlar_target_common::target_map::Change;
 
@@ -19,6 +20,9 @@ use super::sense::Asc;
 use super::space::Space;
 use super::token::rod::Tokens;
 use crate::view::{AluaState, Target, Targets, Unit};
+
+/// The number of lookups and unit attentions in one step of an announcement.
+const SLICE_ITEMS: usize = 256;
 
 /// The state of one logical unit.
 #[derive(Debug, Default)]
@@ -55,14 +59,14 @@ impl Announced {
     /// Replaces the configuration, and returns the previous one.
     fn replace(&mut self, targets: &Targets) -> Targets {
         for Change { name, before, after } in targets.targets.changes_since(&self.targets.targets) {
-            for unit in before.into_iter().flat_map(|target| target.units.values()) {
+            for unit in paths_only_in(before, after) {
                 let paths = self.reached_by.entry(unit.volume.id).or_default();
                 paths.retain(|(other, _)| other != name);
                 if paths.is_empty() {
                     self.reached_by.remove(&unit.volume.id);
                 }
             }
-            for unit in after.into_iter().flat_map(|target| target.units.values()) {
+            for unit in paths_only_in(after, before) {
                 let paths = self.reached_by.entry(unit.volume.id).or_default();
                 paths.push((name.to_owned(), unit.port_group));
                 paths.sort();
@@ -72,10 +76,23 @@ impl Announced {
     }
 }
 
+/// Returns the units of `target`, except those that `other` has with the same LUN, volume and port group.
+fn paths_only_in<'a>(
+    target: Option<&'a Target>,
+    other: Option<&'a Target>,
+) -> impl Iterator<Item = &'a Unit> {
+    let path = |unit: &Unit| (unit.volume.id, unit.port_group);
+    let units = target.into_iter().flat_map(|target| &target.units);
+    units
+        .filter(move |(lun, unit)| other.and_then(|it| it.units.get(lun)).map(path) != Some(path(unit)))
+        .map(|(_, unit)| unit)
+}
+
 /// The SCSI state of one node, shared by all targets and reactors.
 #[derive(Debug, Default)]
 pub struct Shared {
-    nexuses: Mutex<BTreeMap<u64, Arc<NexusState>>>,
+    /// By target and session.
+    nexuses: Mutex<BTreeMap<(String, u64), Arc<NexusState>>>,
     units: Mutex<BTreeMap<VolumeId, Arc<UnitState>>>,
     announced: Mutex<Announced>,
     /// The last reported usage of the space that thin units share.
@@ -99,13 +116,13 @@ impl Shared {
         for unit in target.units.values() {
             state.raise(unit.volume.id, Asc::POWER_ON);
         }
-        lock(&self.nexuses).insert(session, Arc::clone(&state));
+        lock(&self.nexuses).insert((state.name.target.clone(), session), Arc::clone(&state));
         Some(Nexus::new(state, Arc::clone(self)))
     }
 
-    pub(super) fn end(&self, session: u64) {
-        lock(&self.nexuses).remove(&session);
-        self.copies.end_session(session);
+    pub(super) fn end(&self, nexus: &NexusState) {
+        lock(&self.nexuses).remove(&(nexus.name.target.clone(), nexus.issuer.session));
+        self.copies.end_session(nexus.issuer.session);
     }
 
     /// Returns the state of a logical unit, creating it on first use.
@@ -114,18 +131,32 @@ impl Shared {
         Arc::clone(lock(&self.units).entry(volume).or_default())
     }
 
-    /// Returns the current nexuses, ordered by session.
+    /// Returns the current nexuses, ordered by target and session.
     #[must_use]
     pub fn nexuses(&self) -> Vec<Arc<NexusState>> {
-        lock(&self.nexuses).values().cloned().collect()
+        lock(&self.nexuses).values().inspect(|_| count_visit()).cloned().collect()
+    }
+
+    fn nexuses_of(&self, target: &str) -> Vec<Arc<NexusState>> {
+        let [first, last] = [0, u64::MAX].map(|session| (target.to_owned(), session));
+        lock(&self.nexuses)
+            .range(first..=last)
+            .inspect(|_| count_visit())
+            .map(|(_, it)| Arc::clone(it))
+            .collect()
+    }
+
+    /// Returns the nexuses whose targets export `volume` in the announced configuration.
+    #[must_use]
+    pub fn nexuses_with(&self, volume: VolumeId) -> Vec<Arc<NexusState>> {
+        self.targets_with(volume).iter().flat_map(|target| self.nexuses_of(target)).collect()
     }
 
     /// Raises a unit attention on `volume` for each nexus that matches `concerns` and whose target exports
     /// the volume in the announced configuration.
     pub fn raise(&self, volume: VolumeId, what: Asc, concerns: impl Fn(&NexusState) -> bool) {
-        let targets = self.targets_with(volume);
-        for nexus in self.nexuses() {
-            if targets.contains(&nexus.name.target) && concerns(&nexus) {
+        for nexus in self.nexuses_with(volume) {
+            if concerns(&nexus) {
                 nexus.raise(volume, what);
             }
         }
@@ -200,24 +231,34 @@ impl Shared {
 
     /// Records the current configuration and raises unit attentions for the changes since the previous one.
     /// Reactors may call this in any order; announcing a configuration twice has no further effect.
-    pub fn announce(&self, targets: &Targets) {
+    /// Other tasks run between slices of the units.
+    pub async fn announce(&self, targets: &Targets) {
         let previous = lock(&self.announced).replace(targets);
-        let nexuses = self.nexuses();
-        let mut changed_paths = BTreeSet::new();
+        let (mut changed_paths, mut pacer) = (BTreeSet::new(), Pacer::new(SLICE_ITEMS));
         for Change { name, before, after } in targets.targets.changes_since(&previous.targets) {
             let Some((before, after)) = before.zip(after) else { continue };
-            let (paths, raised): (Vec<_>, Vec<_>) =
-                changes(before, after).into_iter().partition(|(_, what)| *what == Asc::ALUA_CHANGED);
-            for nexus in nexuses.iter().filter(|nexus| nexus.name.target == name) {
-                raised.iter().for_each(|(volume, what)| nexus.raise(*volume, *what));
+            let (nexuses, is_remapped) = (self.nexuses_of(name), !luns(before).eq(luns(after)));
+            for (&lun, unit) in &after.units {
+                for what in changes(before, after, lun, is_remapped) {
+                    match what {
+                        Asc::ALUA_CHANGED => _ = changed_paths.insert(unit.volume.id),
+                        _ => nexuses.iter().for_each(|nexus| nexus.raise(unit.volume.id, what)),
+                    }
+                }
+                pacer.advance(1 + nexuses.len() + after.remote_nodes.len()).await;
             }
-            changed_paths.extend(paths.into_iter().map(|(volume, _)| volume));
         }
         // Nexuses of other targets that export the volume also see this path in REPORT TARGET PORT GROUPS.
         for volume in changed_paths {
-            self.raise(volume, Asc::ALUA_CHANGED, |_| true);
+            let nexuses = self.nexuses_with(volume);
+            nexuses.iter().for_each(|nexus| nexus.raise(volume, Asc::ALUA_CHANGED));
+            pacer.advance(1 + nexuses.len()).await;
         }
     }
+}
+
+fn luns(target: &Target) -> impl Iterator<Item = (u16, VolumeId)> {
+    target.units.iter().map(|(lun, unit)| (*lun, unit.volume.id))
 }
 
 /// Returns the state of the unit's port group on this node, and on each other node that exports it.
@@ -227,41 +268,26 @@ fn path_states<'a>(target: &'a Target, unit: &'a Unit) -> impl Iterator<Item = A
     target.port_groups.get(&unit.port_group).copied().into_iter().chain(remote)
 }
 
-/// Returns the unit attentions that a change in a target's configuration requires.
-fn changes(before: &Target, after: &Target) -> Vec<(VolumeId, Asc)> {
-    let mut raised = Vec::new();
-    let luns = |target: &Target| -> Vec<(u16, VolumeId)> {
-        target.units.iter().map(|(lun, unit)| (*lun, unit.volume.id)).collect()
+/// Returns the unit attentions that a change in a target's configuration requires for the unit at `lun` of `after`.
+fn changes(before: &Target, after: &Target, lun: u16, is_remapped: bool) -> Vec<Asc> {
+    let unit = &after.units[&lun];
+    let Some(old) = before.units.get(&lun).filter(|old| old.volume.id == unit.volume.id) else {
+        return vec![Asc::POWER_ON];
     };
-    let remapped = luns(before) != luns(after);
-    for (lun, unit) in &after.units {
-        let id = unit.volume.id;
-        let Some(old) = before.units.get(lun).filter(|old| old.volume.id == id) else {
-            raised.push((id, Asc::POWER_ON));
-            continue;
-        };
-        if remapped {
-            raised.push((id, Asc::LUNS_CHANGED));
-        }
-        if (old.volume.blocks, old.volume.block_size) != (unit.volume.blocks, unit.volume.block_size) {
-            raised.push((id, Asc::CAPACITY_CHANGED));
-        }
-        // The volume properties and the port group that the VPD pages report; capacity is handled above.
-        let vpd_fields = |unit: &Unit| {
-            let info = unit.volume;
-            let writes = (info.thin, info.unmap_granularity_blocks, info.atomic_write_blocks);
-            (unit.port_group, info.preferred_write_blocks, info.volatile_cache, writes)
-        };
-        if vpd_fields(old) != vpd_fields(unit) {
-            raised.push((id, Asc::INQUIRY_CHANGED));
-        }
-        if old.volume.read_only != unit.volume.read_only {
-            // The WP bit in the mode parameter header.
-            raised.push((id, Asc::MODE_CHANGED));
-        }
-        if !path_states(before, old).eq(path_states(after, unit)) {
-            raised.push((id, Asc::ALUA_CHANGED));
-        }
-    }
-    raised
+    let capacity = |unit: &Unit| (unit.volume.blocks, unit.volume.block_size);
+    // The other volume properties that the VPD pages report, and the port group.
+    let vpd_fields = |unit: &Unit| {
+        let info = unit.volume;
+        let writes = (info.thin, info.unmap_granularity_blocks, info.atomic_write_blocks);
+        (unit.port_group, info.preferred_write_blocks, info.volatile_cache, writes)
+    };
+    let causes = [
+        (is_remapped, Asc::LUNS_CHANGED),
+        (capacity(old) != capacity(unit), Asc::CAPACITY_CHANGED),
+        (vpd_fields(old) != vpd_fields(unit), Asc::INQUIRY_CHANGED),
+        // The WP bit in the mode parameter header.
+        (old.volume.read_only != unit.volume.read_only, Asc::MODE_CHANGED),
+        (!path_states(before, old).eq(path_states(after, unit)), Asc::ALUA_CHANGED),
+    ];
+    causes.into_iter().filter_map(|(has_changed, what)| has_changed.then_some(what)).collect()
 }

@@ -38,6 +38,11 @@ pub struct MappedUnit<V> {
 }
 
 impl<V: Volume> MappedUnit<V> {
+    /// Maps `unit` at `lun` to this reactor's handle for its volume.
+    pub fn new(shared: &Shared, lun: u16, unit: &Unit, volume: V) -> Self {
+        Self { lun, volume, unit: unit.clone(), state: shared.unit(unit.volume.id) }
+    }
+
     /// Returns the volume's current geometry. It is also read-only if only this target exports it so.
     pub(super) fn info(&self) -> VolumeInfo {
         let info = self.volume.info();
@@ -105,22 +110,21 @@ impl<V: Volume> Units<V> {
         let mut units = BTreeMap::new();
         for (&lun, unit) in &target.units {
             let Some(volume) = open(unit.volume.id) else { continue };
-            let state = shared.unit(unit.volume.id);
-            units.insert(lun, MappedUnit { lun, volume, unit: unit.clone(), state });
+            units.insert(lun, MappedUnit::new(&shared, lun, unit, volume));
         }
         let (long_reads, reserved) = Default::default();
         Self { shared, target, portals, units, long_reads, reserved, change_group: None, copy_env: None }
     }
 
-    /// Applies a new configuration of the same target. Commands in flight are unaffected.
+    /// Applies a new configuration of the same target, with its `units` by LUN. Commands in flight are unaffected.
     ///
     /// RESERVE reservations on removed units are released, because the volumes may be exported to other
     /// hosts. A session that regains such a unit gets POWER ON, RESET.
-    pub fn update(
+    pub fn replace(
         &mut self,
         target: Arc<Target>,
         portals: Arc<[Portal]>,
-        open: impl FnMut(VolumeId) -> Option<V>,
+        units: BTreeMap<u16, MappedUnit<V>>,
     ) {
         if let Some(copy_env) = &self.copy_env {
             let left = self.take_reserved(|id, _| !target.units.values().any(|unit| unit.volume.id == id));
@@ -128,11 +132,7 @@ impl<V: Volume> Units<V> {
                 copy_env.spawn(reservation::release(left));
             }
         }
-        let (long_reads, reserved) = (Rc::clone(&self.long_reads), Rc::clone(&self.reserved));
-        let (shared, change_group) = (Arc::clone(&self.shared), self.change_group.clone());
-        let copy_env = self.copy_env.clone();
-        *self =
-            Self { long_reads, reserved, change_group, copy_env, ..Self::new(shared, target, portals, open) };
+        (self.target, self.portals, self.units) = (target, portals, units);
     }
 
     /// Records that a session may hold a RESERVE reservation on `volume`.

@@ -461,9 +461,6 @@ where
                 Reply::ResetDone { tag } => self.complete_management(tag, now),
                 Reply::Confirm(number) => self.session.confirm(number, now),
                 Reply::End => self.session.end_session(now),
-                Reply::Configured => {
-                    self.session.set_targets(self.server.inner.exports.targets());
-                }
                 Reply::Drain => {
                     self.session.ask_for_logout(DRAIN_SECONDS, now);
                     self.logout_deadline = Some(now.plus(Duration::from_secs(DRAIN_SECONDS.into())));

@@ -6,21 +6,23 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_env::counts::VolumeCounter;
+use ashlar_env::spawn::Pacer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
 use ashlar_target_common::stats::VolumeStats;
+use ashlar_target_common::target_map::SLICE_VOLUMES;
 
 use crate::scsi::copy::env::CopyEnv;
-use crate::scsi::units::ChangeGroup;
+use crate::scsi::units::{ChangeGroup, MappedUnit};
 use crate::scsi::{Shared, Units, lun};
-use crate::view::{Portal, Targets};
+use crate::view::{CurrentTargets, Portal, Target, Targets};
 
 /// The targets of a reactor.
 pub struct Exports<V> {
     shared: Arc<Shared>,
     copy_env: CopyEnv,
     change_group: RefCell<Option<ChangeGroup>>,
-    targets: RefCell<Arc<Targets>>,
+    targets: CurrentTargets,
     by_name: RefCell<BTreeMap<String, Rc<Export<V>>>>,
     /// The targets that lack a unit, which each update tries to open again.
     incomplete: RefCell<BTreeSet<String>>,
@@ -52,7 +54,7 @@ impl<V: Volume> Exports<V> {
             shared,
             copy_env,
             change_group: RefCell::default(),
-            targets: RefCell::default(),
+            targets: CurrentTargets::default(),
             by_name: RefCell::default(),
             incomplete: RefCell::default(),
             stats: VolumeStats::default(),
@@ -72,48 +74,59 @@ impl<V: Volume> Exports<V> {
 
     /// Returns the current configuration.
     #[must_use]
-    pub fn targets(&self) -> Arc<Targets> {
-        Arc::clone(&self.targets.borrow())
+    pub fn targets(&self) -> CurrentTargets {
+        self.targets.clone()
     }
 
     /// Applies a configuration. `open` returns this reactor's handle for a volume; units for which it returns
     /// `None` are omitted. A target that the previous configuration shares keeps its handles.
-    pub fn update(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
+    ///
+    /// The units of a target are opened in slices, and then take effect together.
+    pub async fn update(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
         let portals: Arc<[Portal]> = targets.portals.clone().into();
-        let (before, mut outdated) = (self.targets(), self.incomplete.take());
+        let (before, mut outdated) = (self.targets.get(), self.incomplete.take());
         outdated.extend(targets.targets.changes_since(&before.targets).map(|it| it.name.to_owned()));
         if targets.portals != before.portals {
             outdated.extend(targets.targets.keys().cloned());
         }
-        let mut by_name = self.by_name.borrow_mut();
+        let mut pacer = Pacer::new(SLICE_VOLUMES);
         for name in outdated {
-            let Some(target) = targets.targets.get(&name) else {
+            pacer.step().await;
+            let Some(target) = targets.targets.get_shared(&name) else {
                 // A removed target keeps its units until its sessions have ended, so that their reservations can be
                 // released.
-                by_name.remove(&name);
+                self.by_name.borrow_mut().remove(&name);
                 continue;
             };
-            let shared_target = Arc::new(target.clone());
-            let export = by_name.entry(name.clone()).or_insert_with(|| {
-                let shared = Arc::clone(&self.shared);
-                let mut units =
-                    Units::new(shared, Arc::clone(&shared_target), Arc::clone(&portals), |_| None);
-                units.set_env(self.copy_env.clone());
-                if let Some(callback) = &*self.change_group.borrow() {
-                    units.on_change_group(Rc::clone(callback));
-                }
-                Rc::new(Export { units: RefCell::new(units), counts: RefCell::default() })
-            });
-            export.units.borrow_mut().update(shared_target, Arc::clone(&portals), &open);
-            let by_lun = target.units.iter().map(|(&lun, unit)| (lun, self.stats.counter(unit.volume.id)));
-            *export.counts.borrow_mut() = by_lun.collect();
-            if export.units.borrow().iter().count() < target.units.len() {
-                self.incomplete.borrow_mut().insert(name);
+            let (mut units, mut counts) = (BTreeMap::new(), BTreeMap::new());
+            for (&lun, unit) in &target.units {
+                pacer.step().await;
+                counts.insert(lun, self.stats.counter(unit.volume.id));
+                units.extend(
+                    open(unit.volume.id)
+                        .map(|volume| (lun, MappedUnit::new(&self.shared, lun, unit, volume))),
+                );
             }
+            if units.len() < target.units.len() {
+                self.incomplete.borrow_mut().insert(name.clone());
+            }
+            let mut by_name = self.by_name.borrow_mut();
+            let export = by_name.entry(name).or_insert_with(|| self.new_export(&target, &portals));
+            export.units.borrow_mut().replace(target, Arc::clone(&portals), units);
+            export.counts.replace(counts);
         }
-        drop(by_name);
-        self.targets.replace(Arc::clone(targets));
-        self.shared.announce(targets);
+        self.targets.set(Arc::clone(targets));
+    }
+
+    /// Returns an export of `target` that has no units yet.
+    fn new_export(&self, target: &Arc<Target>, portals: &Arc<[Portal]>) -> Rc<Export<V>> {
+        let mut units =
+            Units::new(Arc::clone(&self.shared), Arc::clone(target), Arc::clone(portals), |_| None);
+        units.set_env(self.copy_env.clone());
+        if let Some(callback) = &*self.change_group.borrow() {
+            units.on_change_group(Rc::clone(callback));
+        }
+        Rc::new(Export { units: RefCell::new(units), counts: RefCell::default() })
     }
 
     /// Returns the target with the lower-case name `name`.

@@ -68,8 +68,6 @@ pub enum Reply {
     Confirm(u64),
     /// The session must end.
     End,
-    /// The configuration has changed.
-    Configured,
     /// The node is shutting down.
     Drain,
 }

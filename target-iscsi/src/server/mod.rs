@@ -136,14 +136,15 @@ where
         self.inner.dispatcher.on_rejection(callback);
     }
 
-    /// Applies a configuration. `open` returns this reactor's handle for a volume.
-    pub fn set_targets(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
-        self.inner.exports.update(targets, open);
+    /// Applies a configuration. `open` returns this reactor's handle for a volume. Other tasks run between
+    /// slices of the volumes, but calls must not overlap.
+    pub async fn set_targets(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
+        self.inner.exports.update(targets, open).await;
         if let Some(registry) = &self.inner.registry {
             registry.borrow_mut().set_targets(Arc::clone(targets));
         }
         self.deliver_replies();
-        self.inner.dispatcher.broadcast(|| Reply::Configured);
+        self.inner.exports.shared().announce(targets).await;
     }
 
     /// Returns the node's sessions if this reactor owns the registry, else an empty list.

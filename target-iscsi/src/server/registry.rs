@@ -96,6 +96,8 @@ pub struct Registry {
     sessions_max: u32,
     per_initiator_max: u32,
     sessions: BTreeMap<ConnectionId, Entry>,
+    /// The sessions of each target that has any.
+    by_target: BTreeMap<String, BTreeSet<ConnectionId>>,
     /// Logins that wait for the session that they reinstate to end.
     pending: Vec<(ConnectionId, Box<Established>)>,
     jobs: BTreeMap<u64, Job>,
@@ -117,6 +119,7 @@ impl Registry {
             sessions_max: limits.sessions_max.clamp(1, u32::from(u16::MAX - 1)),
             per_initiator_max: limits.sessions_per_initiator_max,
             sessions: BTreeMap::new(),
+            by_target: BTreeMap::new(),
             pending: Vec::new(),
             jobs: BTreeMap::new(),
             next_job: 1,
@@ -135,16 +138,19 @@ impl Registry {
 
     /// Applies a configuration. Ends sessions whose target was removed, whose initiator lost access, or whose
     /// portal no longer serves the target. In the last case, the next login is redirected.
+    /// Visits only the sessions of the targets that the previous configuration does not share.
     pub fn set_targets(&mut self, targets: Arc<Targets>) {
-        for (&connection, entry) in &mut self.sessions {
-            let report = &entry.report;
-            let Some(name) = &report.target else { continue };
-            let admits = |target: &Target| {
-                target.access.allowed_host(&report.initiator).is_some() && target.is_reached_at(entry.local)
-            };
-            if !targets.targets.get(name).is_some_and(admits) && !entry.ending {
-                entry.ending = true;
-                self.effects.push_back((connection, Reply::End));
+        for change in targets.targets.changes_since(&self.targets.targets) {
+            for &connection in self.by_target.get(change.name).into_iter().flatten() {
+                let entry = self.sessions.get_mut(&connection).expect("the index has only sessions");
+                let admits = |target: &Target| {
+                    target.access.allowed_host(&entry.report.initiator).is_some()
+                        && target.is_reached_at(entry.local)
+                };
+                if !change.after.is_some_and(admits) && !entry.ending {
+                    entry.ending = true;
+                    self.effects.push_back((connection, Reply::End));
+                }
             }
         }
         self.targets = targets;
@@ -329,6 +335,9 @@ impl Registry {
             ignores_pings,
             is_closed,
         };
+        if let Some(target) = &established.target {
+            self.by_target.entry(target.clone()).or_default().insert(connection);
+        }
         self.sessions.insert(connection, entry);
         self.effects
             .push_back((connection, Reply::Registered(Ok(Registration { tsih, session, parameters }))));
@@ -343,7 +352,11 @@ impl Registry {
     }
 
     fn disconnected(&mut self, connection: ConnectionId, now: Instant) {
-        self.sessions.remove(&connection);
+        if let Some(target) = self.sessions.remove(&connection).and_then(|entry| entry.report.target)
+            && self.by_target.get_mut(&target).is_some_and(|all| all.remove(&connection) && all.is_empty())
+        {
+            self.by_target.remove(&target);
+        }
         self.pending.retain(|(waiting, _)| *waiting != connection);
         self.mark_quiesced(connection, |_| true);
         self.jobs.retain(|_, job| job.from != connection);

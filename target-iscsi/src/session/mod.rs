@@ -57,7 +57,6 @@ mod window;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use ashlar_env::clock::Instant;
 use ashlar_env::memcpy::CopyPath;
@@ -69,7 +68,7 @@ use crate::login::chap::Challenge;
 use crate::login::parameters::Parameters;
 use crate::login::{Established, Login, LoginFailure};
 use crate::scsi::{Completion, Data, Request};
-use crate::view::Targets;
+use crate::view::CurrentTargets;
 use crate::wire::Bhs;
 use crate::wire::response::RejectReason;
 pub use admission::Admission;
@@ -232,7 +231,7 @@ impl Session {
     #[must_use]
     pub fn new(
         limits: &Limits,
-        targets: Arc<Targets>,
+        targets: CurrentTargets,
         local: SocketAddr,
         buffers: BufPool,
         first_bursts: &BufPool,
@@ -240,7 +239,7 @@ impl Session {
         now: Instant,
     ) -> Self {
         let depth = limits.queue_depth.clamp(1, QUEUE_DEPTH_MAX);
-        let login = Login::new(Arc::clone(&targets), local, Challenge::generate(rng))
+        let login = Login::new(targets.get(), local, Challenge::generate(rng))
             .with_unsolicited_data(limits.unsolicited_data);
         Self {
             phase: Phase::Login,
@@ -297,11 +296,6 @@ impl Session {
     #[must_use]
     pub fn is_enabled(&self, id: TaskId, task_order: TaskOrder) -> bool {
         task_order.enables(self.tasks.get(id))
-    }
-
-    /// Applies a new configuration.
-    pub fn set_targets(&mut self, targets: Arc<Targets>) {
-        self.texts.set_targets(targets);
     }
 
     /// Returns true if receiving should pause because too many replies are unsent.

@@ -1,11 +1,10 @@
 //! Text requests (RFC 7143, section 11.10 and appendix C): SendTargets.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use crate::limits::{LONG_TEXT_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::login::Established;
-use crate::view::{Targets, canonical};
+use crate::view::{CurrentTargets, canonical};
 use crate::wire::NO_TAG;
 use crate::wire::bhs::{CONTINUE, FINAL};
 use crate::wire::request::Text;
@@ -14,7 +13,7 @@ use crate::wire::text;
 
 /// The state of the current text negotiation, and the configuration that SendTargets reports.
 pub(super) struct Texts {
-    targets: Arc<Targets>,
+    targets: CurrentTargets,
     local: SocketAddr,
     initiator: String,
     /// The session's target; `None` in a discovery session.
@@ -56,13 +55,9 @@ struct Listing {
 }
 
 impl Texts {
-    pub fn new(targets: Arc<Targets>, local: SocketAddr) -> Self {
+    pub fn new(targets: CurrentTargets, local: SocketAddr) -> Self {
         let local = canonical(local);
         Self { targets, local, initiator: String::new(), target: None, state: State::Idle, exchanges: 0 }
-    }
-
-    pub fn set_targets(&mut self, targets: Arc<Targets>) {
-        self.targets = targets;
     }
 
     pub fn set_session(&mut self, established: &Established) {
@@ -136,7 +131,8 @@ impl Texts {
             (Some(own), "") => own == name,
             (Some(own), which) => own == name && which == own,
         };
-        for (name, target) in self.targets.targets.iter_after(last.as_deref()) {
+        let current = self.targets.get();
+        for (name, target) in current.targets.iter_after(last.as_deref()) {
             if !wanted(name) || target.access.allowed_host(&self.initiator).is_none() {
                 continue;
             }
@@ -146,7 +142,7 @@ impl Texts {
             let remote = (target.remote_nodes.iter().flat_map(|node| &node.portals))
                 .filter(|(_, address)| !address.ip().is_loopback() || self.local.ip().is_loopback())
                 .map(|&(tag, address)| (address, tag));
-            let portals: Vec<_> = (self.targets.portals.iter())
+            let portals: Vec<_> = (current.portals.iter())
                 .filter_map(|portal| Some((portal.address_of(target, self.local)?, portal.tag)))
                 .chain(remote)
                 .collect();

@@ -298,7 +298,7 @@ impl Fixture {
     pub fn attach(&self, volume: Option<usize>) {
         let targets = Arc::new(targets(&self.volumes, volume, self.address));
         let open = |id| self.volumes.iter().find(|volume| volume.info().id == id).cloned();
-        self.servers.iter().for_each(|server| server.set_targets(&targets, open));
+        self.servers.iter().for_each(|server| ashlar_sim::run_to_end(server.set_targets(&targets, open)));
     }
 
     /// Returns the number of free buffers across the target's reactors.

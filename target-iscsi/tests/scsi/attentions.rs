@@ -53,7 +53,7 @@ fn a_resize_raises_capacity_changed() {
     assert_eq!(fixture.sense(&READY, &[]), (6, 0x2A, 9));
     // Announcing the same configuration again raises nothing.
     let targets = fixture.targets.clone();
-    fixture.shared.announce(&targets);
+    ashlar_sim::run_to_end(fixture.shared.announce(&targets));
     assert_eq!(fixture.run(&READY, &[]).status, Status::Good);
 }
 

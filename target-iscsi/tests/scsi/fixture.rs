@@ -12,6 +12,7 @@ use ashlar_env::buf::{Buf, MAX_BYTES};
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{Extent, Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Volume, VolumeError};
+use ashlar_iscsi::scsi::units::MappedUnit;
 use ashlar_iscsi::scsi::{
     Attribute, Cdb, Completion, Data, Nexus, NexusName, Request, Shared, Status, Step, Units, lun,
 };
@@ -196,7 +197,7 @@ impl Fixture {
         let shared = Arc::new(Shared::default());
         let memory = Memory::new(volume);
         let targets = targets(volume);
-        shared.announce(&targets);
+        ashlar_sim::run_to_end(shared.announce(&targets));
         let target = Arc::new(targets.targets[TARGET].clone());
         let units =
             Units::new(Arc::clone(&shared), target, targets.portals.clone().into(), |_| Some(memory.clone()));
@@ -221,10 +222,11 @@ impl Fixture {
     /// Modifies the configuration and applies it.
     pub fn configure(&mut self, change: impl FnOnce(&mut Targets)) {
         change(&mut self.targets);
-        self.shared.announce(&self.targets);
+        ashlar_sim::run_to_end(self.shared.announce(&self.targets));
         let target = Arc::new(self.targets.targets[TARGET].clone());
-        let memory = self.memory.clone();
-        self.units.update(target, self.targets.portals.clone().into(), |_| Some(memory.clone()));
+        let map = |(&lun, unit)| (lun, MappedUnit::new(&self.shared, lun, unit, self.memory.clone()));
+        let units = target.units.iter().map(map).collect();
+        self.units.replace(target, self.targets.portals.clone().into(), units);
     }
 
     pub fn request(&self, cdb: &[u8], out_bytes: usize) -> Request {

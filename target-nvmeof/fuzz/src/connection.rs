@@ -412,7 +412,7 @@ pub(crate) fn new_server(env: &ScriptEnv, disk: &ScriptDisk) -> TestServer {
     };
     let server =
         TestServer::new(env.clone(), SingleReactorMesh, limits, SingleReactorMesh::HERE, Some(manager));
-    server.set_targets(&Arc::new(targets(&volume)), |_| Some(volume.clone()));
+    ashlar_sim::run_to_end(server.set_targets(&Arc::new(targets(&volume)), |_| Some(volume.clone())));
     server
 }
 

@@ -207,23 +207,16 @@ impl ControllerManager {
         Reply::Deferred
     }
 
-    /// Terminates each controller with a queue that has not proved a valid key of its host.
-    pub(super) fn terminate_unauthenticated_controllers(&mut self) {
-        let is_revoked = |controller: &&Controller| {
-            let Some(credentials) = self.targets.credentials(&controller.host_nqn, &controller.subsystem)
-            else {
-                return false;
-            };
-            let lacks_proof = credentials.dhchap.as_ref().is_some_and(|settings| {
-                self.authentications
-                    .proven_keys(controller)
-                    .any(|key| !key.is_some_and(|key| settings.accepts(key)))
-            });
-            !controller.discovery && (credentials.unavailable || lacks_proof)
+    /// Returns true if a queue of `controller` has not proved a valid key of its host.
+    pub(super) fn is_unauthenticated(&self, controller: &Controller) -> bool {
+        let Some(credentials) = self.targets.credentials(&controller.host_nqn, &controller.subsystem) else {
+            return false;
         };
-        let revoked: Vec<_> = self.controllers.values().filter(is_revoked).map(|it| it.key).collect();
-        for key in revoked {
-            self.terminate_controller(key);
-        }
+        let lacks_proof = credentials.dhchap.as_ref().is_some_and(|settings| {
+            self.authentications
+                .proven_keys(controller)
+                .any(|key| !key.is_some_and(|key| settings.accepts(key)))
+        });
+        !controller.discovery && (credentials.unavailable || lacks_proof)
     }
 }

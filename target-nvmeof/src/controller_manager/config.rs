@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 
 use ashlar_env::clock::Instant;
 
-use crate::view::{Subsystem, Targets};
+use crate::view::{DISCOVERY_NQN, Subsystem, Targets};
 
-use super::controller::ControllerKey;
+use super::controller::{Controller, ControllerKey};
 use super::events::Event;
 use super::shared::IoTotals;
 use super::{ControllerManager, ana, discovery};
@@ -36,6 +36,9 @@ struct SubsystemDiff {
 }
 
 fn difference(before: &Subsystem, after: &Subsystem) -> SubsystemDiff {
+    if (&before.namespaces, &before.ana_groups) == (&after.namespaces, &after.ana_groups) {
+        return SubsystemDiff::default();
+    }
     let (old, new): (BTreeMap<_, _>, BTreeMap<_, _>) =
         (ana::active_namespaces(before).collect(), ana::active_namespaces(after).collect());
     let (old_groups, new_groups) = (ana::groups(before), ana::groups(after));
@@ -72,14 +75,23 @@ impl ControllerManager {
     /// Replaces the configuration. Terminates a controller if its subsystem was removed or no longer listens
     /// on the address it connected to, if its host is no longer allowed, or if it no longer meets the rules
     /// for authentication and TLS. Notifies the other hosts of the changes.
+    ///
+    /// Visits only the controllers of the subsystems and the hosts that the previous configuration does not share, and the
+    /// discovery controllers if their log pages may have changed.
     pub fn set_targets(&mut self, targets: Arc<Targets>, _now: Instant) {
         let before = std::mem::replace(&mut self.targets, Arc::clone(&targets));
-        self.terminate_revoked_controllers(&targets);
-        self.terminate_unauthenticated_controllers();
-        for controller in self.controllers.values() {
-            // The host may set up its block device through another controller, which reports no volatile
-            // cache.
-            if self.subsystem_of(controller.key).is_some_and(|subsystem| !subsystem.volatile_cache) {
+        let subsystems = targets.subsystems.changes_since(&before.subsystems);
+        let mut affected: BTreeSet<_> = subsystems.flat_map(|it| self.controllers_of(it.name)).collect();
+        for host in targets.hosts.changes_since(&before.hosts) {
+            let [first, last] = [0, u64::MAX].map(|key| (host.name.to_owned(), ControllerKey(key)));
+            affected.extend(self.by_host.range(first..=last).map(|(_, key)| *key));
+        }
+        for key in affected {
+            let controller = self.controller(key);
+            if self.is_revoked(controller) || self.is_unauthenticated(controller) {
+                self.terminate_controller(key);
+            } else if self.subsystem_of(key).is_some_and(|subsystem| !subsystem.volatile_cache) {
+                // The host may set up its block device through another controller, which reports no volatile cache.
                 controller.shared.volatile_cache_reported.store(false, Ordering::Relaxed);
             }
         }
@@ -101,28 +113,22 @@ impl ControllerManager {
         self.notify_discovery_change(&before, &targets);
     }
 
-    fn terminate_revoked_controllers(&mut self, targets: &Targets) {
-        let revoked: Vec<ControllerKey> = (self.controllers.values())
-            .filter(|controller| {
-                let subsystem = targets.subsystems.get(&controller.subsystem);
-                let has_access = controller.discovery
-                    || subsystem.is_some_and(|subsystem| {
-                        subsystem.access.allows(&controller.host_nqn)
-                            && subsystem.is_exported_at(controller.local)
-                    });
-                let tls = controller.tls.as_deref();
-                !has_access || targets.check_tls(&controller.host_nqn, &controller.subsystem, tls).is_err()
-            })
-            .map(|controller| controller.key)
-            .collect();
-        for key in revoked {
-            self.terminate_controller(key);
-        }
+    fn controllers_of(&self, subsystem: &str) -> impl Iterator<Item = ControllerKey> {
+        self.cntlids.of(subsystem).map(|(_, key)| key)
+    }
+
+    fn is_revoked(&self, controller: &Controller) -> bool {
+        let has_access = controller.discovery
+            || self.targets.subsystems.get(&controller.subsystem).is_some_and(|subsystem| {
+                subsystem.access.allows(&controller.host_nqn) && subsystem.is_exported_at(controller.local)
+            });
+        let tls = controller.tls.as_deref();
+        !has_access || self.targets.check_tls(&controller.host_nqn, &controller.subsystem, tls).is_err()
     }
 
     fn notify_subsystem_changes(&mut self, differences: &BTreeMap<&str, SubsystemDiff>) {
-        let affected: Vec<_> = (self.controllers.values())
-            .filter_map(|controller| Some((controller.key, differences.get(controller.subsystem.as_str())?)))
+        let affected: Vec<_> = (differences.iter())
+            .flat_map(|(nqn, difference)| self.controllers_of(nqn).map(move |key| (key, difference)))
             .collect();
         for (key, difference) in affected {
             let controller = self.controller_mut(key);
@@ -143,18 +149,10 @@ impl ControllerManager {
     }
 
     fn notify_discovery_change(&mut self, before: &Targets, after: &Targets) {
-        if !discovery::differs(before, after) {
-            return;
-        }
+        let Some(changes) = discovery::Changes::between(before, after) else { return };
         self.discovery_generation += 1;
-        let affected: Vec<ControllerKey> = (self.controllers.values())
-            .filter(|controller| controller.discovery)
-            .filter(|controller| {
-                let records = |targets| discovery::records(targets, controller);
-                records(before) != records(after)
-            })
-            .map(|controller| controller.key)
-            .collect();
+        let affected: Vec<_> =
+            self.controllers_of(DISCOVERY_NQN).filter(|key| changes.concern(self.controller(*key))).collect();
         for key in affected {
             self.controller_mut(key).events.raise(Event::Discovery);
             self.deliver_events(key);

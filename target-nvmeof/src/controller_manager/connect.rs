@@ -269,7 +269,7 @@ impl ControllerManager {
         request: &Request<'_>,
         fabric: Fabric,
     ) -> impl Iterator<Item = &Controller> {
-        let has_credentials = self.targets.hosts.contains_key(request.host_nqn);
+        let has_credentials = self.targets.hosts.get(request.host_nqn).is_some();
         let is_protected = self.targets.credentials(request.host_nqn, request.subsystem).is_some();
         let account = (request.subsystem == DISCOVERY_NQN).then_some(request.peer);
         self.controllers.values().filter(move |controller| {
@@ -415,6 +415,7 @@ impl ControllerManager {
             identified: false,
         };
         self.cntlids.insert(request.subsystem, cntlid, key);
+        self.by_host.insert((controller.host_nqn.clone(), key));
         self.controllers.insert(key, controller);
     }
 

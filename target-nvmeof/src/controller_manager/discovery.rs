@@ -8,7 +8,8 @@ use zerocopy::{FromZeros, IntoBytes};
 
 use crate::limits::ADMIN_QUEUE_ENTRIES_MAX;
 use crate::view::{
-    Access, DISCOVERY_NQN, Fabric, Port, RemotePort, Scope, Subsystem, Targets, TlsPolicy, canonical,
+    Access, DISCOVERY_NQN, Fabric, HostCredentials, Port, RemotePort, Scope, Subsystem, Targets, TlsPolicy,
+    canonical,
 };
 use crate::wire::fabrics::CONTROLLER_ANY;
 use crate::wire::log::{DiscoveryHeader, DiscoveryRecord};
@@ -55,28 +56,62 @@ pub(super) struct Record<'a> {
     tls: bool,
 }
 
-/// Returns true if the Discovery log page of any host may differ between the two configurations.
-pub(super) fn differs(before: &Targets, after: &Targets) -> bool {
-    fn visible(subsystem: &Subsystem) -> (&Access, &BTreeSet<SocketAddr>, &[RemotePort], TlsPolicy) {
-        (&subsystem.access, &subsystem.listen, &subsystem.remote_ports, subsystem.tls)
+/// The differences between two configurations that a Discovery log page can show.
+pub(super) struct Changes<'a> {
+    versions: [&'a Targets; 2],
+    have_addresses_changed: bool,
+    subsystems: Vec<&'a str>,
+    /// The hosts whose use of TLS may have changed.
+    hosts: BTreeSet<&'a str>,
+}
+
+impl<'a> Changes<'a> {
+    /// Returns `None` if the log page of no host differs.
+    pub fn between(before: &'a Targets, after: &'a Targets) -> Option<Self> {
+        fn visible(subsystem: &Subsystem) -> (&Access, &BTreeSet<SocketAddr>, &[RemotePort], TlsPolicy) {
+            (&subsystem.access, &subsystem.listen, &subsystem.remote_ports, subsystem.tls)
+        }
+        fn tls_scope(host: &HostCredentials) -> Option<Option<&Scope>> {
+            host.may_have_tls_key().then_some(host.scope.as_ref())
+        }
+        let subsystems: Vec<_> = (after.subsystems.changes_since(&before.subsystems))
+            .filter_map(|it| (it.before.map(visible) != it.after.map(visible)).then_some(it.name))
+            .collect();
+        let hosts: BTreeSet<_> = (after.hosts.changes_since(&before.hosts))
+            .filter_map(|it| {
+                (it.before.and_then(tls_scope) != it.after.and_then(tls_scope)).then_some(it.name)
+            })
+            .collect();
+        let have_addresses_changed = (&before.ports, &before.referrals) != (&after.ports, &after.referrals);
+        let is_any = have_addresses_changed || !subsystems.is_empty() || !hosts.is_empty();
+        is_any.then_some(Self { versions: [before, after], have_addresses_changed, subsystems, hosts })
     }
-    fn tls_hosts(targets: &Targets) -> impl Iterator<Item = (&String, Option<&Scope>)> {
-        targets
-            .hosts
-            .iter()
-            .filter(|(_, host)| host.may_have_tls_key())
-            .map(|(nqn, host)| (nqn, host.scope.as_ref()))
+
+    /// Returns true if the log page of the discovery `controller` differs.
+    pub fn concern(&self, controller: &Controller) -> bool {
+        let [before, after] = self.versions.map(|targets| {
+            if self.have_addresses_changed || self.hosts.contains(controller.host_nqn.as_str()) {
+                return records(targets, controller);
+            }
+            let changed = self.subsystems.iter().filter_map(|nqn| targets.subsystems.get_key_value(nqn));
+            records_of(targets, changed, controller)
+        });
+        before != after
     }
-    let mut changes = after.subsystems.changes_since(&before.subsystems);
-    before.ports != after.ports
-        || before.referrals != after.referrals
-        || changes.any(|it| it.before.map(visible) != it.after.map(visible))
-        || !tls_hosts(before).eq(tls_hosts(after))
 }
 
 /// Returns the log entries of a discovery controller. They are all on its own fabric, because a host that connects to
 /// every entry would otherwise mix both in one multipath device.
 pub(super) fn records<'a>(targets: &'a Targets, controller: &Controller) -> Vec<Record<'a>> {
+    records_of(targets, targets.subsystems.iter(), controller)
+}
+
+/// Returns the entries that the log would have if `targets` had only `subsystems`.
+fn records_of<'a>(
+    targets: &'a Targets,
+    subsystems: impl Iterator<Item = (&'a String, &'a Subsystem)>,
+    controller: &Controller,
+) -> Vec<Record<'a>> {
     let (host_nqn, fabric, local) = (controller.host_nqn.as_str(), controller.fabric, controller.local);
     let ports = || targets.ports.iter().filter(move |port| port.fabric == fabric);
     let reachable: Vec<_> = ports()
@@ -86,7 +121,7 @@ pub(super) fn records<'a>(targets: &'a Targets, controller: &Controller) -> Vec<
     let is_advertised = |port: &&Port| !has_other_port || port.listen.port() != DISCOVERY_PORT;
 
     let mut records = Vec::new();
-    for (nqn, subsystem) in targets.subsystems.iter() {
+    for (nqn, subsystem) in subsystems {
         if nqn != DISCOVERY_NQN && subsystem.access.allows(host_nqn) {
             let tls = targets.needs_tls(host_nqn, nqn);
             if tls && fabric == Fabric::Rdma {

@@ -41,7 +41,7 @@ mod transfer;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -222,6 +222,8 @@ pub struct ControllerManager {
     subsystems: BTreeMap<String, SubsystemState>,
     controllers: BTreeMap<ControllerKey, Controller>,
     cntlids: Cntlids<ControllerKey>,
+    /// Each controller, with the NQN of its host.
+    by_host: BTreeSet<(String, ControllerKey)>,
     queues: BTreeMap<ConnectionId, Queue>,
     authentications: Authentications,
     /// The I/O queues that a reset has closed and that may still have operations in flight, with their admin queues.
@@ -251,6 +253,7 @@ impl ControllerManager {
             subsystems: BTreeMap::new(),
             controllers: BTreeMap::new(),
             cntlids: Cntlids::default(),
+            by_host: BTreeSet::new(),
             queues: BTreeMap::new(),
             authentications: Authentications::default(),
             draining: BTreeMap::new(),
@@ -386,6 +389,7 @@ impl ControllerManager {
         let Some(controller) = self.controllers.remove(&key) else { return };
         controller.shared.terminate();
         self.cntlids.remove(&controller.subsystem, controller.cntlid);
+        self.by_host.remove(&(controller.host_nqn.clone(), key));
         self.timers.stop(key);
         for &connection in controller.io.values().chain([&controller.admin]) {
             // A connection that has already disconnected is no longer in the map.

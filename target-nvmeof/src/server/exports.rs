@@ -6,9 +6,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_env::counts::VolumeCounter;
+use ashlar_env::spawn::Pacer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Volume, VolumeInfo};
 use ashlar_target_common::stats::VolumeStats;
+use ashlar_target_common::target_map::SLICE_VOLUMES;
 
 use crate::view::{AnaState, Targets};
 use crate::wire::Status;
@@ -55,31 +57,33 @@ impl<V: Volume> Exports<V> {
 
     /// Applies a configuration. `open` returns this reactor's handle for a volume; a namespace is omitted if
     /// it returns `None`. A subsystem that the previous configuration shares keeps its handles.
-    pub fn update(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
+    ///
+    /// The namespaces of a subsystem are opened in slices, and then take effect together.
+    pub async fn update(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
         let (before, mut outdated) = (self.targets.replace(Arc::clone(targets)), self.incomplete.take());
         outdated.extend(targets.subsystems.changes_since(&before.subsystems).map(|it| it.name.to_owned()));
-        let mut subsystems = self.subsystems.borrow_mut();
+        let mut pacer = Pacer::new(SLICE_VOLUMES);
         for nqn in outdated {
             let Some(subsystem) = targets.subsystems.get(&nqn) else {
-                if let Some(removed) = subsystems.remove(&nqn) {
-                    removed.by_id.borrow_mut().clear();
-                }
+                let removed = self.subsystems.borrow_mut().remove(&nqn);
+                pacer.advance(removed.map_or(0, |it| it.by_id.take().len()) + 1).await;
                 continue;
             };
-            let namespaces = subsystems
-                .entry(nqn.clone())
-                .or_insert_with(|| Rc::new(Namespaces { by_id: RefCell::new(BTreeMap::new()) }));
-            let by_id = subsystem.namespaces.iter().filter_map(|(&nsid, namespace)| {
-                let volume = open(namespace.volume.id)?;
+            let mut by_id = BTreeMap::new();
+            for (&nsid, namespace) in &subsystem.namespaces {
+                pacer.step().await;
+                let Some(volume) = open(namespace.volume.id) else { continue };
                 let ana = subsystem.ana_groups.get(&namespace.ana_group).copied();
                 let counter = self.stats.counter(namespace.volume.id);
                 let (ana, read_only) = (ana.unwrap_or(AnaState::Optimized), namespace.volume.read_only);
-                Some((nsid, Export { volume, counter, ana, read_only }))
-            });
-            *namespaces.by_id.borrow_mut() = by_id.collect();
-            if namespaces.by_id.borrow().len() < subsystem.namespaces.len() {
-                self.incomplete.borrow_mut().insert(nqn);
+                by_id.insert(nsid, Export { volume, counter, ana, read_only });
             }
+            if by_id.len() < subsystem.namespaces.len() {
+                self.incomplete.borrow_mut().insert(nqn.clone());
+            }
+            let empty = || Rc::new(Namespaces { by_id: RefCell::default() });
+            self.subsystems.borrow_mut().entry(nqn).or_insert_with(empty).by_id.replace(by_id);
+            pacer.step().await;
         }
     }
 
@@ -147,6 +151,7 @@ impl<V: Volume> Namespaces<V> {
 #[cfg(test)]
 mod tests {
     use ashlar_env::units::BlockSize;
+    use ashlar_sim::run_to_end;
     use ashlar_volume::Null;
     use std::time::Duration;
 
@@ -179,10 +184,10 @@ mod tests {
         let (exports, mut all) = (Exports::new(), targets(&[null(1)]));
         let opened = |all: &Arc<Targets>, succeeds: bool| {
             let opened = RefCell::new(Vec::new());
-            exports.update(all, |id| {
+            run_to_end(exports.update(all, |id| {
                 opened.borrow_mut().push(id.0.as_u128());
                 succeeds.then(|| null(id.0.as_u128()))
-            });
+            }));
             opened.take()
         };
         assert_eq!(opened(&all, true), [1]);
@@ -200,14 +205,14 @@ mod tests {
         let volumes = [null(1), null(2)];
         let open = |id| volumes.iter().find(|volume| volume.info().id == id).cloned();
         let exports = Exports::new();
-        exports.update(&targets(&volumes), open);
+        run_to_end(exports.update(&targets(&volumes), open));
         for nsid in [1, 2] {
             let subsystem = exports.subsystem("nqn").unwrap();
             let counted = subsystem.with(nsid, |export| export.counter.record_read(512, Duration::ZERO));
             assert_eq!(counted, Ok(()));
         }
-        exports.update(&targets(&volumes[..1]), open);
-        exports.update(&targets(&volumes), open);
+        run_to_end(exports.update(&targets(&volumes[..1]), open));
+        run_to_end(exports.update(&targets(&volumes), open));
         let read = |exports: &Exports<Null>| {
             exports
                 .stats()
@@ -218,7 +223,7 @@ mod tests {
         };
         let ids = [0, 1].map(|at| volumes[at].info().id);
         assert_eq!(read(&exports), [(ids[0], 512), (ids[1], 512)]);
-        exports.update(&targets(&volumes[..1]), open);
+        run_to_end(exports.update(&targets(&volumes[..1]), open));
         exports.forget(ids[1]);
         assert_eq!(read(&exports), [(ids[0], 512)]);
     }

@@ -127,9 +127,10 @@ where
         self.inner.dispatcher.on_rejection(callback);
     }
 
-    /// Applies a configuration. `open` returns this reactor's handle for a volume.
-    pub fn set_targets(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
-        self.inner.exports.update(targets, open);
+    /// Applies a configuration. `open` returns this reactor's handle for a volume. Other tasks run between
+    /// slices of the volumes, but calls must not overlap.
+    pub async fn set_targets(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
+        self.inner.exports.update(targets, open).await;
         self.inner.handshakes.set_targets(targets);
         self.with_manager(|manager, now| manager.set_targets(Arc::clone(targets), now));
     }

@@ -126,19 +126,24 @@ pub(super) enum Opening {
 #[derive(Default)]
 pub(super) struct Handshakes {
     targets: RefCell<Arc<Targets>>,
-    /// False if no host has a key and no subsystem requires one. No input then reaches libssl.
-    is_enabled: Cell<bool>,
+    /// The number of hosts that have a key, and of subsystems that require one. While it is 0, no input reaches libssl.
+    users: Cell<usize>,
     /// The earliest time that no step has reserved.
     next_step: Cell<Option<Instant>>,
 }
 
 impl Handshakes {
     pub fn set_targets(&self, targets: &Arc<Targets>) {
-        self.is_enabled.set(
-            targets.hosts.values().any(HostCredentials::may_have_tls_key)
-                || targets.subsystems.values().any(|subsystem| subsystem.tls == TlsPolicy::Required),
-        );
-        self.targets.replace(Arc::clone(targets));
+        let before = self.targets.replace(Arc::clone(targets));
+        let hosts = targets.hosts.changes_since(&before.hosts);
+        let hosts = hosts
+            .map(|it| [it.before, it.after].map(|host| host.is_some_and(HostCredentials::may_have_tls_key)));
+        let subsystems = targets.subsystems.changes_since(&before.subsystems);
+        let subsystems = subsystems
+            .map(|it| [it.before, it.after].map(|it| it.is_some_and(|it| it.tls == TlsPolicy::Required)));
+        for [was_user, is_user] in hosts.chain(subsystems) {
+            self.users.update(|users| users + usize::from(is_user) - usize::from(was_user));
+        }
     }
 
     /// See [`Targets::check_tls`].
@@ -154,7 +159,7 @@ impl Handshakes {
         transport: &mut Transport,
         inbox: &Inbox<Reply>,
     ) -> Opening {
-        if !self.is_enabled.get() {
+        if self.users.get() == 0 {
             return Opening::Plain;
         }
         let deadline = transport.deadline();

@@ -57,7 +57,7 @@ fn serve<V: Volume>(env: &ScriptEnv, volume: &V) {
         SingleReactorMesh::HERE,
         Some(manager),
     );
-    server.set_targets(&Arc::new(targets(volume)), |_| Some(volume.clone()));
+    ashlar_sim::run_to_end(server.set_targets(&Arc::new(targets(volume)), |_| Some(volume.clone())));
     server.listen(ADDRESS).unwrap();
 }
 

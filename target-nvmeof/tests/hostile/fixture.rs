@@ -469,11 +469,11 @@ impl Fixture {
             ports: [(1, Fabric::Tcp), (2, Fabric::Rdma)]
                 .map(|(id, fabric)| Port { id, fabric, listen: self.address, advertise: None })
                 .into(),
-            hosts: self.credentials.borrow().clone(),
+            hosts: self.credentials.borrow().clone().into_iter().collect(),
             referrals: Vec::new(),
         });
         let open = |id| self.volumes.iter().find(|volume| volume.info().id == id).cloned();
-        self.servers.iter().for_each(|server| server.set_targets(&targets, open));
+        self.servers.iter().for_each(|server| ashlar_sim::run_to_end(server.set_targets(&targets, open)));
     }
 
     /// Replaces the credentials of host `name`.

@@ -1,31 +1,22 @@
 //! Walks over thousands of groups, volumes or targets. Raft and the lease share the control reactor with them.
 
-use ashlar_env::spawn::yield_now;
+use ashlar_env::spawn::Pacer;
 
 /// Maximum number of items in one reactor step. An item takes up to some tens of microseconds.
 const SLICE_ITEMS: usize = 128;
 
 /// Calls `visit` for each of `items`, and lets other tasks run after each slice.
 pub(super) async fn for_each<T>(items: impl IntoIterator<Item = T>, mut visit: impl FnMut(T)) {
-    let mut pacer = Pacer::default();
+    let mut pacer = pacer();
     for item in items {
         visit(item);
         pacer.step().await;
     }
 }
 
-/// Slices a walk of nested loops.
-#[derive(Default)]
-pub(super) struct Pacer(usize);
-
-impl Pacer {
-    /// Counts one item, and lets other tasks run if it completes a slice.
-    pub async fn step(&mut self) {
-        self.0 += 1;
-        if self.0.is_multiple_of(SLICE_ITEMS) {
-            yield_now().await;
-        }
-    }
+/// Returns a pacer for a walk of nested loops.
+pub(super) fn pacer() -> Pacer {
+    Pacer::new(SLICE_ITEMS)
 }
 
 /// Collects `items`, and lets other tasks run after each slice.

@@ -21,6 +21,7 @@ mod serving;
 mod sweep;
 mod volume_table;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -31,6 +32,7 @@ use ashlar_control::service::ControlHandle;
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::ipc::{Accounts, MissingPages};
 use ashlar_env::spawn::yield_now;
+use ashlar_env::sync::WaitList;
 use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Issuer;
@@ -175,6 +177,10 @@ struct Reactor<P: Platform> {
     engine: Rc<Engine<P>>,
     control: ControlHandle,
     peers: Rc<Peers<P::Env>>,
+    /// The version of the newest configuration of the targets that the reactor has begun to apply.
+    targets_version: Cell<u64>,
+    is_applying_targets: Cell<bool>,
+    targets_applied: WaitList,
 }
 
 impl<P: Platform> Reactor<P> {
@@ -272,6 +278,9 @@ impl<P: Platform> Reactor<P> {
             engine,
             control,
             peers,
+            targets_version: Cell::new(0),
+            is_applying_targets: Cell::new(false),
+            targets_applied: WaitList::default(),
         });
         env.spawn(Rc::clone(&reactor).run_follower());
 
@@ -314,7 +323,7 @@ impl<P: Platform> Reactor<P> {
         let mut applied = Weak::new();
         loop {
             let newer = || Some(self.control.state()).filter(|state| Arc::as_ptr(state) != applied.as_ptr());
-            if self.volumes.routing().has_outdated_routes() {
+            if self.volumes.is_outdated() {
                 yield_now().await;
             } else {
                 self.control.wait_for(newer).await;
@@ -364,19 +373,28 @@ impl<P: Platform> Reactor<P> {
         self.vhost.volume_stats().remove(volume);
     }
 
-    /// Applies a new configuration to both targets. Visits only the targets that the previous one does not share.
-    pub fn set_targets(
+    /// Applies a new configuration to both targets, in slices of its volumes. Visits only the targets that the previous one does
+    /// not share. Later configurations have higher versions.
+    pub async fn set_targets(
         &self,
-        nvmeof: &Arc<ashlar_nvmeof::view::Targets>,
-        iscsi: &Arc<ashlar_iscsi::view::Targets>,
+        version: u64,
+        nvmeof: Arc<ashlar_nvmeof::view::Targets>,
+        iscsi: Arc<ashlar_iscsi::view::Targets>,
         controller_ids: RangeInclusive<u16>,
     ) {
-        self.nvme.set_cntlids(controller_ids);
-        // The configuration may be derived from a state that this reactor has not applied yet.
-        self.apply_state(&self.control.state());
-        self.volumes.set_targets(nvmeof);
-        self.nvme.set_targets(nvmeof, |id| self.volumes.exported(id));
-        self.iscsi.set_targets(iscsi, |id| self.volumes.exported(id));
+        // A call continues if its caller is dropped, and so may overlap with the next one.
+        self.targets_applied.wait_until(|| !self.is_applying_targets.replace(true)).await;
+        if version > self.targets_version.get() {
+            self.targets_version.set(version);
+            self.nvme.set_cntlids(controller_ids);
+            // The configuration may be derived from a state that this reactor has not applied yet.
+            self.apply_state(&self.control.state());
+            self.volumes.set_targets(&nvmeof).await;
+            self.nvme.set_targets(&nvmeof, |id| self.volumes.exported(id)).await;
+            self.iscsi.set_targets(&iscsi, |id| self.volumes.exported(id)).await;
+        }
+        self.is_applying_targets.set(false);
+        self.targets_applied.notify();
     }
 
     /// Accepts connections at `address`. Returns the bound address, which has a port even if `address` has

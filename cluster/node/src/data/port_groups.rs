@@ -78,13 +78,18 @@ pub(crate) fn port_group_change(state: &State, iqn: &str, number: u16, to: AluaS
 
 /// Returns the target port group (1 to 65535) on `node` of each volume group of `target`, by the volume group's
 /// number.
-pub(crate) fn port_group_numbers(state: &State, target: &state::Target, node: NodeId) -> BTreeMap<u32, u16> {
+fn port_group_numbers(state: &State, target: &state::Target, node: NodeId) -> BTreeMap<u32, u16> {
     let groups = target.namespaces.values().filter_map(|id| state.catalog().volumes().get(id));
-    let mut ids: Vec<u32> = groups
-        .filter_map(|volume| Some(state.catalog().groups().get(&volume.group())?.ana_group_id))
-        .collect();
-    ids.sort_unstable();
-    ids.dedup();
+    let ids = groups.filter_map(|volume| Some(state.catalog().groups().get(&volume.group())?.ana_group_id));
+    number_port_groups(target, ids.collect::<BTreeSet<_>>(), node)
+}
+
+/// Returns the result of [`port_group_numbers`], given the numbers of the volume groups in ascending order.
+pub(crate) fn number_port_groups(
+    target: &state::Target,
+    ids: impl IntoIterator<Item = u32>,
+    node: NodeId,
+) -> BTreeMap<u32, u16> {
     let offset = target.port_ids.as_ref().map_or(0, |numbers| numbers.port_group_offset_on(node));
     let mut numbers = BTreeMap::new();
     let mut taken = BTreeSet::new();

@@ -437,9 +437,11 @@ impl<P: Platform> Routing<P> {
             let epoch = epoch_of(state, **id);
             path.epoch.replace(epoch) != epoch
         };
-        let reopened: BTreeSet<VolumeId> = paths.clone().filter(has_new_epoch).map(|(id, _)| *id).collect();
-        if !reopened.is_empty() {
-            self.report_lost_reservations(|unit| reopened.contains(&unit));
+        // A new epoch has lost the SPC-2 reservations.
+        for (id, _) in paths.clone().filter(has_new_epoch) {
+            for nexus in self.context.scsi.nexuses_with(*id) {
+                nexus.report_lost_reservations(|unit| unit == *id);
+            }
         }
         paths.for_each(|(id, path)| self.route(state, *id, path));
     }
@@ -452,7 +454,10 @@ impl<P: Platform> Routing<P> {
             .get(&local)
             .is_some_and(|it| state.membership().incarnation_of(local) != Some(*it))
         {
-            self.report_lost_reservations(|unit| self.paths.borrow().contains_key(&unit));
+            // The owners release the SPC-2 reservations of an incarnation that has ended.
+            for nexus in self.context.scsi.nexuses() {
+                nexus.report_lost_reservations(|unit| self.paths.borrow().contains_key(&unit));
+            }
             for branch in self.paths.borrow().values().flat_map(|path| &path.branches) {
                 branch.handle.expire_unprovable_sessions();
             }
@@ -495,14 +500,6 @@ impl<P: Platform> Routing<P> {
         }
         // The next host must not read blocks that a write of the previous one is about to change.
         detached.into_iter().for_each(|key| self.replace_gate(key));
-    }
-
-    /// Notifies the holders of SPC-2 reservations that a new epoch has lost, or that owners release because this
-    /// node's incarnation has ended.
-    fn report_lost_reservations(&self, is_lost: impl Fn(VolumeId) -> bool) {
-        for nexus in self.context.scsi.nexuses() {
-            nexus.report_lost_reservations(&is_lost);
-        }
     }
 
     /// Routes the handle of a volume or part, if there is one, after a change of how this node serves it.

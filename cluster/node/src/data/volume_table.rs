@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, DataFault, DataFaultKind};
 use ashlar_env::reservation::HostId;
+use ashlar_env::spawn::Pacer;
 use ashlar_env::stripes::{PartKey, Stripes};
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Rank, VolumeInfo};
 use ashlar_env::{BufPool, Mesh, ReactorId, Spawn, Volume};
 use ashlar_forwarding::{BootId, Hosts, LateWriteFilter};
 use ashlar_iscsi::scsi::Shared;
-use ashlar_nvmeof::view::{Subsystem, Targets};
-use ashlar_state::State;
+use ashlar_nvmeof::view::{SLICE_VOLUMES, Subsystem, Targets};
+use ashlar_state::{Map, State};
 use ashlar_volume::qos::{FairShare, Limits, Throttle};
 use ashlar_volume::remote::Exchange;
 use ashlar_volume::striped::{self, Components, Striped};
@@ -32,6 +33,7 @@ use super::histories::Histories;
 use super::owner_volume::{Home, OwnerVolume, Storage, VolumeExchange};
 use super::reservations::{ControlReservationStore, ReservationStores, restore};
 use super::routing::{Context, Routing};
+use super::sweep::Sweep;
 use super::{Claim, Claims, Peers, Writer};
 use crate::platform::{OpenDisk, Platform};
 use crate::settings::{FlowLimits, Planted};
@@ -129,7 +131,11 @@ pub(crate) struct VolumeTable<P: Platform> {
     direct: RefCell<BTreeMap<VolumeId, ClaimedDirect<P>>>,
     claims: Claims,
     /// The detached volumes that had a routed handle. The targets have their counters until they are deleted.
-    detached: RefCell<BTreeSet<VolumeId>>,
+    detached: RefCell<BTreeMap<VolumeId, ()>>,
+    /// The volumes of the latest state, and the walks that look for deleted ones in `detached` and in `bases`.
+    listed: RefCell<Map<ashlar_state::VolumeId, ashlar_state::Volume>>,
+    detached_sweep: RefCell<Sweep<VolumeId>>,
+    bases_sweep: RefCell<Sweep<VolumeId>>,
     routing: Routing<P>,
     /// The routed handles of the bases that this reactor's clones have read, each with the rank of those reads.
     bases: RefCell<BTreeMap<VolumeId, (Routed<P>, Rank)>>,
@@ -205,6 +211,9 @@ impl<P: Platform> VolumeTable<P> {
             direct: RefCell::default(),
             claims,
             detached: RefCell::default(),
+            listed: RefCell::default(),
+            detached_sweep: RefCell::default(),
+            bases_sweep: RefCell::default(),
             routing,
             bases: RefCell::default(),
             read_pool: ashlar_env::Env::pool(env, flow.read_pool),
@@ -413,15 +422,33 @@ impl<P: Platform> VolumeTable<P> {
         });
     }
 
-    /// Applies a new control state to the routes. Returns the formerly routed volumes that it has deleted.
+    /// Applies a new control state to a slice of the routes. Returns formerly routed volumes that it has deleted. The caller
+    /// must repeat that while [`Self::is_outdated`].
     pub(super) fn update(&self, state: &State) -> Vec<VolumeId> {
         self.routing.update(state);
-        let is_deleted =
-            |id: &VolumeId| !state.catalog().volumes().contains_key(&ashlar_state::VolumeId(id.0));
-        for (id, _) in self.bases.borrow_mut().extract_if(.., |id, _| is_deleted(id)) {
+        let (mut bases_sweep, mut detached_sweep) =
+            (self.bases_sweep.borrow_mut(), self.detached_sweep.borrow_mut());
+        let listed = state.catalog().volumes();
+        if !self.listed.replace(listed.clone()).is_clone_of(listed) {
+            bases_sweep.request();
+            detached_sweep.request();
+        }
+        let is_deleted = |id: &VolumeId| !listed.contains_key(&ashlar_state::VolumeId(id.0));
+        let bases = bases_sweep.next_slice(&self.bases.borrow());
+        for id in bases.into_iter().filter(is_deleted) {
+            self.bases.borrow_mut().remove(&id);
             self.routing.remove_path(id);
         }
-        self.detached.borrow_mut().extract_if(.., is_deleted).collect()
+        let mut deleted = detached_sweep.next_slice(&self.detached.borrow());
+        deleted.retain(|id| is_deleted(id) && self.detached.borrow_mut().remove(id).is_some());
+        deleted
+    }
+
+    /// Returns true if [`Self::update`] has further slices to apply.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.routing.has_outdated_routes()
+            || !self.bases_sweep.borrow().is_complete()
+            || !self.detached_sweep.borrow().is_complete()
     }
 
     /// Returns the handle through which clones read a base, and the rank of their reads, unless the base is deleted.
@@ -471,24 +498,32 @@ impl<P: Platform> VolumeTable<P> {
     /// Replaces the targets. Pending operations on a volume that has none of its former attachments fail, so that
     /// they cannot overwrite the data of its next user or of a restored snapshot. The volume may already be
     /// attached again, because a node that lags applies several changes at once.
-    pub(super) fn set_targets(&self, targets: &Arc<Targets>) {
+    pub(super) async fn set_targets(&self, targets: &Arc<Targets>) {
         let before = self.targets.replace(Arc::clone(targets));
         let changes: Vec<_> = targets.subsystems.changes_since(&before.subsystems).collect();
-        let mut attachments = self.attachments.borrow_mut();
-        for id in changes.iter().flat_map(|it| attached_only(it.before, it.after)) {
-            let count = attachments.get_mut(&id).expect("the previous targets were counted");
-            *count -= 1;
-            if *count == 0 {
-                attachments.remove(&id);
-                self.withdraw_exported(id);
+        let mut pacer = Pacer::new(SLICE_VOLUMES);
+        for (id, is_kept) in changes.iter().flat_map(|it| attachments(it.before, it.after)) {
+            if !is_kept {
+                self.remove_attachment(id);
             }
+            pacer.step().await;
         }
-        for id in changes.iter().flat_map(|it| attached_only(it.after, it.before)) {
-            *attachments.entry(id).or_default() += 1;
+        for (id, is_kept) in changes.iter().flat_map(|it| attachments(it.after, it.before)) {
+            *self.attachments.borrow_mut().entry(id).or_default() += usize::from(!is_kept);
+            // Hosts must not learn of a size or a path state before the handle has it.
+            self.routing.update_routes(&self.control.state(), &[id]);
+            pacer.step().await;
         }
-        // Hosts must not learn of a size or a path state before the handle has it.
-        let announced: Vec<_> = changes.iter().flat_map(|it| attached_only(it.after, None)).collect();
-        self.routing.update_routes(&self.control.state(), &announced);
+    }
+
+    fn remove_attachment(&self, id: VolumeId) {
+        let mut attachments = self.attachments.borrow_mut();
+        let count = attachments.get_mut(&id).expect("the previous targets were counted");
+        *count -= 1;
+        if *count == 0 {
+            attachments.remove(&id);
+            self.withdraw_exported(id);
+        }
     }
 
     fn withdraw_exported(&self, id: VolumeId) {
@@ -496,7 +531,9 @@ impl<P: Platform> VolumeTable<P> {
             handle.withdraw();
             self.retire_direct(id);
             if self.routing.remove_path(id) {
-                self.detached.borrow_mut().insert(id);
+                self.detached.borrow_mut().insert(id, ());
+                // The targets may lag behind the deletion of the volume.
+                self.detached_sweep.borrow_mut().request();
             }
         }
     }
@@ -608,10 +645,13 @@ impl<P: Platform> VolumeTable<P> {
     }
 }
 
-/// Returns the volumes of `subsystem`, except those that `other` has under the same namespace id.
-fn attached_only(subsystem: Option<&Subsystem>, other: Option<&Subsystem>) -> impl Iterator<Item = VolumeId> {
-    subsystem.into_iter().flat_map(|it| &it.namespaces).filter_map(move |(nsid, namespace)| {
+/// Returns the volumes of `subsystem`, each with true if `other` has it under the same namespace id.
+fn attachments(
+    subsystem: Option<&Subsystem>,
+    other: Option<&Subsystem>,
+) -> impl Iterator<Item = (VolumeId, bool)> {
+    subsystem.into_iter().flat_map(|it| &it.namespaces).map(move |(nsid, namespace)| {
         let in_other = other.and_then(|it| it.namespaces.get(nsid)).map(|it| it.volume.id);
-        (in_other != Some(namespace.volume.id)).then_some(namespace.volume.id)
+        (namespace.volume.id, in_other == Some(namespace.volume.id))
     })
 }

@@ -26,6 +26,7 @@ pub mod lifecycle;
 pub mod locality;
 pub mod many_groups;
 pub mod many_nodes;
+pub mod many_volumes;
 pub mod messages;
 pub(crate) mod nemesis;
 pub mod partial;

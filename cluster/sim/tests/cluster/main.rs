@@ -14,6 +14,7 @@ mod lifecycle;
 mod locality;
 mod many_groups;
 mod many_nodes;
+mod many_volumes;
 mod nodes;
 mod partial;
 mod recovery;

@@ -4,12 +4,13 @@
 
 pub(crate) mod activation;
 mod ana;
+mod attachments;
 mod auth;
 mod host;
 mod port;
 pub(crate) mod target;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use self::target::DeletedTarget;
@@ -47,7 +48,7 @@ pub struct Exports {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Index {
     /// Namespace ids by volume and target.
-    attachments: Map<VolumeId, BTreeMap<Name, u32>>,
+    attachments: attachments::Attachments,
     /// Targets by NQN, IQN, serial number and UUID, whose text forms cannot coincide.
     target_keys: Map<String, Name>,
     /// The targets that allow each host.
@@ -192,7 +193,7 @@ impl Exports {
 
     /// Returns the volumes that are attached either here or in `other`, but not in both.
     pub fn differently_attached(&self, other: &Self) -> Vec<VolumeId> {
-        self.index.attachments.differing_keys(&other.index.attachments).into_iter().copied().collect()
+        self.index.attachments.differing_volumes(&other.index.attachments)
     }
 
     /// Refuses an action whose result the data path could not serve.

@@ -99,6 +99,8 @@ pub(crate) struct World {
     pub steps: Cell<u64>,
     /// The node and reactor of the task that was polled last.
     pub running_on: Cell<(NodeId, u16)>,
+    /// The most objects that one poll has visited, by node and reactor.
+    pub longest_steps: RefCell<BTreeMap<(NodeId, u16), u64>>,
     pub tasks: RefCell<Tasks>,
     pub inbox: Arc<Inbox>,
     pub scheduler: RefCell<Prng>,
@@ -131,6 +133,7 @@ impl World {
             now: Cell::new(0),
             steps: Cell::new(0),
             running_on: Cell::new((NodeId(0), 0)),
+            longest_steps: RefCell::default(),
             tasks: RefCell::new(tasks),
             inbox: Arc::default(),
             scheduler: RefCell::new(Prng::split(seed, "scheduler", 0)),

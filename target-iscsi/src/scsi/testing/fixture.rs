@@ -81,7 +81,7 @@ impl TestBed {
         let open = |id| by_id.get(&id).cloned();
         let mut units = Units::new(Arc::clone(&shared), Arc::clone(&target), portals.clone().into(), open);
         let named = [(target.name.clone(), Target::clone(&target))];
-        shared.announce(&Targets { targets: named.into(), portals: portals.into() });
+        block_on(shared.announce(&Targets { targets: named.into(), portals: portals.into() }));
         let (now_s, tasks) = (Rc::new(Cell::new(0)), Rc::new(RefCell::default()));
         units.set_env(copy_env(&now_s, &tasks));
         Self { shared, stores, units, target, now_s, tasks, sessions: Cell::new(0) }

@@ -5,6 +5,7 @@ pub mod bytes;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use ashlar_env::buf::PoolPlan;
 use zerocopy::big_endian::{U16, U32, U64};
@@ -12,7 +13,7 @@ use zerocopy::{FromZeros, Immutable, IntoBytes};
 
 use super::super::*;
 use crate::scsi::Status;
-use crate::view::{Access, Portal, Target};
+use crate::view::{Access, Portal, Target, Targets};
 use crate::wire::bhs::FINAL;
 use crate::wire::request::{DataOut, Login, Logout, NopOut, ScsiCommand, TaskManagement, Text};
 use crate::wire::response::{DataIn, LoginResponse, ScsiResponse};
@@ -101,7 +102,7 @@ impl Host {
         let local = ([10, 0, 0, 1], 3260).into();
         let first_bursts = BufPool::on_heap(Limits::default().first_burst_plan());
         let session =
-            Session::new(&Limits::default(), targets, local, pool.clone(), &first_bursts, &Fixed, now);
+            Session::new(&Limits::default(), targets.into(), local, pool.clone(), &first_bursts, &Fixed, now);
         Self {
             session,
             pool,

@@ -1,7 +1,10 @@
 //! Text requests and pings.
 
+use std::sync::Arc;
+
 use super::host::{TARGET, bytes, targets};
 use super::*;
+use crate::view::Targets;
 use crate::wire::bhs::CONTINUE;
 use crate::wire::response::{Reject, TextResponse};
 

@@ -6,15 +6,16 @@ use std::sync::Arc;
 
 use ashlar_config::Iscsi;
 use ashlar_env::share::ProjectNumber;
+use ashlar_env::spawn::Pacer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_iscsi::view::{
-    Access, AluaState, Credentials, Host, Portal, RemoteNode, Secret, Target, Targets, Unit,
+    Access, AluaState, Credentials, Host, Portal, RemoteNode, Secret, Target, TargetMap, Targets, Unit,
 };
 use ashlar_state::{self as state, AnaState, Backing, ChapSecret, GroupId, KeyRing, State};
 
 use crate::control::slices;
-use crate::data::port_groups::port_group_numbers;
+use crate::data::port_groups::number_port_groups;
 
 // LUNs have 14 bits (SAM-5, flat space addressing).
 const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX < 1 << 14);
@@ -29,77 +30,96 @@ pub(super) async fn targets(
     open_to_all: bool,
     portals: &[Portal],
 ) -> Targets {
-    let known = OptionalChap::of(state, keys);
-    let targets = state.local_targets().map(|target| {
+    let known = OptionalChap::of(state, keys).await;
+    let (mut targets, mut pacer) = (TargetMap::default(), slices::pacer());
+    for target in state.local_targets() {
         let access = match open_to_all || target.access.any_host {
             // iSCSI would carry the data in the clear.
             _ if target.tls == state::TlsPolicy::Required => Access::Hosts(BTreeMap::new()),
             true => Access::AnyHost(known.at(state, target)),
             false => Access::Hosts(listed(state, keys, target)),
         };
+        pacer.advance(1 + target.access.hosts.len()).await;
         // The control state stores iSCSI names in lower case.
-        (target.iqn.to_string(), self::target(state, volumes, offline, target, access))
-    });
-    Targets { targets: slices::collect(targets).await, portals: portals.to_vec() }
+        targets.insert(
+            target.iqn.to_string(),
+            self::target(state, volumes, offline, target, access, &mut pacer).await,
+        );
+    }
+    Targets { targets, portals: portals.to_vec() }
 }
 
-fn target(
+/// A volume group of a target.
+struct AttachedGroup<'a> {
+    name: state::Name,
+    group: &'a state::Group,
+    /// True if other nodes export a volume of the group too.
+    is_routed: bool,
+}
+
+async fn target(
     state: &State,
     volumes: &BTreeMap<VolumeId, VolumeInfo>,
     offline: &BTreeSet<GroupId>,
     target: &state::Target,
     access: Access,
+    pacer: &mut Pacer,
 ) -> Target {
-    let numbers = port_group_numbers(state, target, state.local_node());
-    let units = target.namespaces.iter().filter_map(|(&number, id)| {
-        let volume = super::exported(target, volumes.get(&VolumeId(id.0))?);
-        let stored = state.catalog().volumes().get(id)?;
-        let port_group = *numbers.get(&state.catalog().groups().get(&stored.group())?.ana_group_id)?;
-        let shares_space = matches!(stored.backing, Backing::Log { thick: false });
-        let unit = Unit { volume, name: stored.name.to_string(), port_group, shares_space };
-        Some((u16::try_from(number).ok()?, unit))
-    });
-    let port_groups = target.namespaces.values().filter_map(|id| {
-        let group = state.catalog().volumes().get(id)?.group();
-        let known = state.catalog().groups().get(&group)?;
-        let number = *numbers.get(&known.ana_group_id)?;
-        let path = target.path_state(&group, known, state.local_node());
-        Some((number, alua_state(super::path_state(path, offline.contains(&known.id)))))
+    let (mut groups, mut attached) = (BTreeMap::new(), Vec::new());
+    for (nsid, volume, name, group) in super::attached(state, target) {
+        let entry =
+            groups.entry(group.ana_group_id).or_insert(AttachedGroup { name, group, is_routed: false });
+        entry.is_routed |= state.catalog().bound_node(volume).is_none();
+        attached.push((nsid, volume, group.ana_group_id));
+        pacer.step().await;
+    }
+    let numbers = number_port_groups(target, groups.keys().copied(), state.local_node());
+    let mut units = BTreeMap::new();
+    for (nsid, stored, id) in attached {
+        if let (Ok(lun), Some(info)) = (u16::try_from(nsid), volumes.get(&VolumeId(stored.id.0))) {
+            let (volume, name) = (super::exported(target, info), stored.name.to_string());
+            let shares_space = matches!(stored.backing, Backing::Log { thick: false });
+            units.insert(lun, Unit { volume, name, port_group: numbers[&id], shares_space });
+        }
+        pacer.step().await;
+    }
+    let mut remote_nodes = Vec::new();
+    for node in super::remote_gateways(state) {
+        remote_nodes.push(remote_node(target, node, &groups, &numbers));
+        pacer.advance(1 + groups.len()).await;
+    }
+    let port_groups = groups.iter().map(|(id, AttachedGroup { name, group, .. })| {
+        let path = target.path_state(name, group, state.local_node());
+        (numbers[id], alua_state(super::path_state(path, offline.contains(&group.id))))
     });
     Target {
         name: target.iqn.to_string(),
         alias: target.name.to_string(),
         access,
         listen: target.listen.clone(),
-        units: units.collect(),
+        units,
         ports: target.port_ids.as_ref().map(|numbers| numbers.ports.clone()).unwrap_or_default(),
         port_groups: port_groups.collect(),
         project: state.tenancy().number_of(target.name.as_str()),
-        remote_nodes: super::remote_gateways(state)
-            .map(|node| remote_node(state, target, node, &numbers))
-            .collect(),
+        remote_nodes,
     }
 }
 
-/// Returns the ports of `target` on another node. `local` has the numbers of this node's port groups.
+/// Returns the ports of `target` on another node. `local` has the numbers of this node's port groups. Like `groups`, it is keyed
+/// by the numbers of the volume groups.
 fn remote_node(
-    state: &State,
     target: &state::Target,
     node: &state::Node,
+    groups: &BTreeMap<u32, AttachedGroup<'_>>,
     local: &BTreeMap<u32, u16>,
 ) -> RemoteNode {
     let profile = &node.profile;
     let addresses = target.addresses_on(profile, &profile.iscsi_addresses).into_iter();
     let portals = addresses.filter_map(|(index, address)| Some((*profile.portal_tags.get(index)?, address)));
-    let numbers = port_group_numbers(state, target, node.node_id);
-    let volumes = target.namespaces.values().filter_map(|id| state.catalog().volumes().get(id));
-    let port_groups =
-        volumes.filter(|volume| state.catalog().bound_node(volume).is_none()).filter_map(|volume| {
-            let name = volume.group();
-            let group = state.catalog().groups().get(&name)?;
-            let path = alua_state(target.path_state(&name, group, node.node_id));
-            Some((*local.get(&group.ana_group_id)?, (*numbers.get(&group.ana_group_id)?, path)))
-        });
+    let numbers = number_port_groups(target, groups.keys().copied(), node.node_id);
+    let port_groups = groups.iter().filter(|(_, it)| it.is_routed).map(|(id, it)| {
+        (local[id], (numbers[id], alua_state(target.path_state(&it.name, it.group, node.node_id))))
+    });
     RemoteNode { portals: portals.collect(), port_groups: port_groups.collect() }
 }
 
@@ -117,15 +137,17 @@ struct OptionalChap<'a> {
 }
 
 impl<'a> OptionalChap<'a> {
-    fn of(state: &'a State, keys: &'a KeyRing) -> Self {
+    async fn of(state: &'a State, keys: &'a KeyRing) -> Self {
         let mut outside_projects = BTreeMap::new();
         let mut by_project = BTreeMap::<_, Vec<_>>::new();
-        for host in state.exports().hosts().values().filter(|host| host.chap.is_some()) {
+        slices::for_each(state.exports().hosts().values(), |host| {
             match state.tenancy().number_of(host.name.as_str()) {
+                _ if host.chap.is_none() => {}
                 Some(project) => by_project.entry(project).or_default().push(host),
                 None => outside_projects.extend(initiator(host, keys, "")),
             }
-        }
+        })
+        .await;
         Self { keys, outside_projects: Arc::new(outside_projects), by_project }
     }
 

@@ -27,7 +27,7 @@ use ashlar_env::volume::VolumeInfo;
 use ashlar_env::{Clock, Instant};
 use ashlar_iscsi::view::Portal;
 use ashlar_nvmeof::view::{Fabric, Port, addresses_on};
-use ashlar_state::{AnaState, GroupId, Node, State};
+use ashlar_state::{AnaState, Group, GroupId, Name, Node, State, Volume};
 use ashlar_volume::qos::Limits;
 use ashlar_volume::{Lease, LeasePublisher};
 
@@ -68,6 +68,8 @@ pub(crate) struct Exports<P: Platform> {
     updates: Updates,
     /// The latest configuration that was sent to the reactors.
     configuration: RefCell<Configuration>,
+    /// The number of configurations that were sent.
+    version: Cell<u64>,
     /// Its inputs, unless its rollout is incomplete.
     inputs: Cell<Option<Inputs>>,
     sockets: vhost::SocketTable,
@@ -155,6 +157,7 @@ impl<P: Platform> Exports<P> {
             throttles: ThrottleTable::default(),
             updates: Updates::default(),
             configuration: RefCell::default(),
+            version: Cell::new(0),
             inputs: Cell::new(None),
             sockets: vhost::SocketTable::default(),
         })
@@ -340,8 +343,17 @@ impl<P: Platform> Exports<P> {
         self.sockets.restrict(&self.reactors).await;
         for step in rollout {
             self.configuration.replace(step.clone());
-            let (Configuration { nvmeof, iscsi }, cntlids) = (step, cntlids.clone());
-            self.reactors.run_on_all(move |reactor| reactor.set_targets(&nvmeof, &iscsi, cntlids)).await;
+            self.version.update(|version| version + 1);
+            // Reactor 0 is last, because it announces changes to hosts.
+            for id in self.reactors.ids().rev() {
+                let (Configuration { nvmeof, iscsi }, cntlids) = (step.clone(), cntlids.clone());
+                let version = self.version.get();
+                let applied = self
+                    .reactors
+                    .call(id, async move |it| it.set_targets(version, nvmeof, iscsi, cntlids).await);
+                // A reactor stops only with its node.
+                let _ = applied.await;
+            }
         }
         self.sockets.publish(&self.reactors).await;
         self.offline.replace(inputs.offline.clone());
@@ -418,6 +430,19 @@ impl<P: Platform> Exports<P> {
         }
         findings
     }
+}
+
+/// Returns the volumes of `target`, each with its namespace id, its group and the name of that group.
+fn attached<'a>(
+    state: &'a State,
+    target: &'a ashlar_state::Target,
+) -> impl Iterator<Item = (u32, &'a Volume, Name, &'a Group)> {
+    target.namespaces.iter().filter_map(|(&nsid, id)| {
+        let volume = state.catalog().volumes().get(id)?;
+        let name = volume.group();
+        let group = state.catalog().groups().get(&name)?;
+        Some((nsid, volume, name, group))
+    })
 }
 
 /// Returns `volume` as the hosts of `target` see it.

@@ -2,23 +2,28 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_nvmeof::view::{DhGroup, Dhchap, DhchapKeys, Hash, HostCredentials, Scope};
+use ashlar_nvmeof::view::{DhGroup, Dhchap, DhchapKeys, Hash, HostCredentials, Scope, TargetMap};
 use ashlar_state::{self as state, DhchapGroup, DhchapHash, DhchapPair, Host, KeyRing, Reason, State};
+
+use crate::control::slices;
 
 /// Returns the credentials of all hosts that have keys, by NQN. A host whose keys `ring` cannot unwrap is marked
 /// as unavailable, so that the target refuses it.
-pub(super) fn credentials(
+pub(super) async fn credentials(
     state: &State,
     ring: &KeyRing,
     open_to_all: bool,
-) -> BTreeMap<String, HostCredentials> {
+) -> TargetMap<HostCredentials> {
     let unavailable = |_| HostCredentials { unavailable: true, ..HostCredentials::default() };
     let entry = |host: &Host| {
-        let nqn = host.nqn.as_ref()?.to_string();
+        let nqn = host.nqn.as_ref().filter(|_| host.has_nvme_keys())?.to_string();
         let keys = reveal(host, ring).unwrap_or_else(unavailable);
         Some((nqn, HostCredentials { scope: scope(state, host, open_to_all), ..keys }))
     };
-    state.exports().hosts().values().filter(|host| host.has_nvme_keys()).filter_map(entry).collect()
+    // Only an insertion at the end of the result is cheap.
+    let mut sorted = BTreeMap::new();
+    slices::for_each(state.exports().hosts().values(), |host| sorted.extend(entry(host))).await;
+    slices::collect(sorted).await
 }
 
 fn scope(state: &State, host: &Host, open_to_all: bool) -> Option<Scope> {
@@ -98,7 +103,7 @@ pub(super) mod tests {
             let step = NvmeSecurityAction::SetKeys(name(host), change.into());
             run(&mut state, [Action::NvmeSecurity { step }]);
         }
-        let all = credentials(&state, &KeyRing::default(), false);
+        let all = futures_lite::future::block_on(credentials(&state, &KeyRing::default(), false));
         let listed_by = [state.exports().targets()[&name("listing")].nqn.to_string()].into();
         let project = state.tenancy().number_of("acme.t").unwrap();
         assert_eq!(all["nqn.2014-08.org.example:acme.h"].scope, Some(Scope { project, listed_by }));

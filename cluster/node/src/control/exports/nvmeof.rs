@@ -8,7 +8,7 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_nvmeof::controller_manager::{ANA_GROUPS_MAX, NAMESPACES_MAX};
 use ashlar_nvmeof::view::{
-    Access, AnaState, Fabric, Namespace, Port, RemotePort, Subsystem, Targets, TlsPolicy,
+    Access, AnaState, Fabric, Namespace, Port, RemotePort, Subsystem, TargetMap, Targets, TlsPolicy,
 };
 use ashlar_state::{self as state, GroupId, KeyRing, State};
 
@@ -30,20 +30,18 @@ pub(super) async fn targets(
     ports: &[Port],
     referrals: &[SocketAddr],
 ) -> Targets {
-    let subsystems = state.local_targets().map(|target| {
-        let namespaces = target.namespaces.iter().filter_map(|(&nsid, id)| {
-            let volume = super::exported(target, volumes.get(&VolumeId(id.0))?);
-            let group = state.catalog().volumes().get(id)?.group();
-            let ana_group = target.ana_group_id(state.catalog().groups().get(&group)?);
-            Some((nsid, Namespace { volume, ana_group }))
-        });
-        let groups = target.namespaces.values().filter_map(|id| {
-            let group = state.catalog().volumes().get(id)?.group();
-            let known = state.catalog().groups().get(&group)?;
-            let ana = target.path_state(&group, known, state.local_node());
-            let ana = super::path_state(ana, offline.contains(&known.id));
-            Some((target.ana_group_id(known), ana_state(ana)))
-        });
+    let (mut subsystems, mut pacer) = (TargetMap::default(), slices::pacer());
+    for target in state.local_targets() {
+        let (mut namespaces, mut ana_groups) = (BTreeMap::new(), BTreeMap::new());
+        for (nsid, volume, name, group) in super::attached(state, target) {
+            let (info, ana_group) = (volumes.get(&VolumeId(volume.id.0)), target.ana_group_id(group));
+            namespaces.extend(
+                info.map(|info| (nsid, Namespace { volume: super::exported(target, info), ana_group })),
+            );
+            let path = target.path_state(&name, group, state.local_node());
+            ana_groups.insert(ana_group, ana_state(super::path_state(path, offline.contains(&group.id))));
+            pacer.step().await;
+        }
         let access = if let Some(hosts) = state.tenancy().key_holders_of(target) {
             Access::Hosts(hosts.iter().filter_map(|host| Some(host.nqn.as_ref()?.to_string())).collect())
         } else if open_to_all || target.access.any_host {
@@ -57,8 +55,8 @@ pub(super) async fn targets(
             volatile_cache: state.has_volatile_cache(target),
             access,
             listen: target.listen.clone(),
-            namespaces: namespaces.collect(),
-            ana_groups: groups.collect(),
+            namespaces,
+            ana_groups,
             remote_ports: remote_ports(state, target),
             project: state.tenancy().number_of(target.name.as_str()),
             tls: match target.tls {
@@ -67,13 +65,14 @@ pub(super) async fn targets(
                 state::TlsPolicy::Required => TlsPolicy::Required,
             },
         };
-        (target.nqn.to_string(), subsystem)
-    });
+        pacer.advance(1 + target.access.hosts.len() + subsystem.remote_ports.len()).await;
+        subsystems.insert(target.nqn.to_string(), subsystem);
+    }
     Targets {
-        subsystems: slices::collect(subsystems).await,
+        subsystems,
         ports: ports.to_vec(),
         referrals: referrals.to_vec(),
-        hosts: super::nvme_keys::credentials(state, keys, open_to_all),
+        hosts: super::nvme_keys::credentials(state, keys, open_to_all).await,
     }
 }
 

@@ -16,7 +16,7 @@ use ashlar_nvmeof::view::{self as nvmeof, Subsystem, TargetMap};
 
 use crate::control::slices;
 
-/// A step takes no further target once it has this many volumes. Each costs a reactor some tens of microseconds.
+/// A step takes no further target once it has this many volumes, so that hosts see the first targets early.
 const STEP_VOLUMES: usize = 64;
 
 /// The configuration of both protocols.
@@ -77,24 +77,28 @@ impl Rollout {
             exchange(&mut Arc::make_mut(&mut first.nvmeof).subsystems, &current.nvmeof.subsystems).await;
         let mut targets =
             exchange(&mut Arc::make_mut(&mut first.iscsi).targets, &current.iscsi.targets).await;
-        let mut deferred = VecDeque::new();
-        slices::for_each(names, |(nqn, iqn)| {
+        // The reactors check the connections of each host whose credentials the configurations do not share.
+        let hosts = &mut Arc::make_mut(&mut first.nvmeof).hosts;
+        slices::for_each(current.nvmeof.hosts.keys(), |nqn| hosts.share_if_equal(nqn, &current.nvmeof.hosts))
+            .await;
+        let (mut deferred, mut pacer) = (VecDeque::new(), slices::pacer());
+        for (nqn, iqn) in names {
             let (subsystem, mut target) =
                 subsystems.remove(&nqn).zip(targets.remove(&iqn)).expect("each target has unique names");
+            pacer.advance(1 + subsystem.namespaces.len() + target.remote_nodes.len()).await;
             if let (Access::AnyHost(known), Some(same)) = (&mut target.access, credentials)
                 && replaced.as_ref().is_some_and(|it| Arc::ptr_eq(it, known))
             {
                 *known = Arc::clone(same);
             }
             let may_wait = match (current.nvmeof.subsystems.get(&nqn), current.iscsi.targets.get(&iqn)) {
-                before if before == (Some(&subsystem), Some(&target)) => return,
+                before if before == (Some(&subsystem), Some(&target)) => continue,
                 (Some(before), Some(_)) => has_same_access(before, &subsystem),
                 before => before == (None, None),
             };
             let views = Views { nqn, subsystem, iqn, target };
             if may_wait { deferred.push_back(views) } else { first.insert(views) }
-        })
-        .await;
+        }
         assert!(subsystems.is_empty() && targets.is_empty(), "all targets are named");
         Self { next: Some(first), deferred }
     }
@@ -214,6 +218,19 @@ mod tests {
             |count, path| Vec::from_iter(steps(configuration(count, path), &wanted).windows(2).map(changes));
         assert_eq!([149, 150, 151].map(|count| from(count, AnaState::Optimized)), [[1], [0], [1]]);
         assert_eq!([0, 150].map(|count| from(count, AnaState::NonOptimized)), [[64, 64, 22]; 2]);
+    }
+
+    #[test]
+    fn only_changed_credentials_are_new_to_the_reactors() {
+        let with_hosts = |unavailable| {
+            let mut all = configuration(1, AnaState::Optimized);
+            let changed = HostCredentials { unavailable, ..HostCredentials::default() };
+            Arc::make_mut(&mut all.nvmeof).hosts =
+                [("a".into(), HostCredentials::default()), ("b".into(), changed)].into();
+            all
+        };
+        let steps = steps(with_hosts(false), &with_hosts(true));
+        assert!(steps[1].nvmeof.hosts.changes_since(&steps[0].nvmeof.hosts).map(|it| it.name).eq(["b"]));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use ashlar_env::volume::{InitiatorKey, VolumeInfo};
 use ashlar_state::{AnaState, Host, Name, State, Target, TlsPolicy, Volume};
 use ashlar_vhost::view::{Grant, Sockets};
 
-use crate::control::slices::Pacer;
+use crate::control::slices;
 use crate::data::Reactors;
 
 /// The sockets of a node.
@@ -134,7 +134,7 @@ async fn derive(
     let project_of = |volume: &Volume| state.tenancy().number_of(volume.name.as_str());
     let mut wanted = vec![Sockets::new(); reactors];
     let mut budget = Budget { free: config.max_sockets as usize, taken: BTreeMap::new() };
-    let mut pacer = Pacer::default();
+    let mut pacer = slices::pacer();
     for sockets in current {
         for (path, before) in sockets.iter() {
             pacer.step().await;

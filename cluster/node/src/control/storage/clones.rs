@@ -150,7 +150,7 @@ impl<P: Platform> CloneMonitor<P> {
             }
             let state = self.control.state();
             not_before.retain(|_, time: &mut Instant| self.env.now() < *time);
-            let mut pacer = slices::Pacer::default();
+            let mut pacer = slices::pacer();
             // An admission would be outdated by the time that its operation leaves a queue. The end of an operation
             // changes the state, and thus starts the next search.
             let mut is_busy = self.is_busy().await;

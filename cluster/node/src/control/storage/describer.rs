@@ -16,7 +16,7 @@ use ashlar_state::{DescribedGroup, GroupId, State};
 use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
-use crate::control::slices::{self, Pacer};
+use crate::control::slices;
 
 const _: () =
     assert!(ashlar_state::DESCRIPTION_BYTES_MAX == ashlar_engine::format::store::DESCRIPTION_BYTES_MAX);
@@ -58,7 +58,7 @@ impl Describer {
 
     /// Brings `current` up to `state`, and returns the number of volumes that it has described.
     async fn compare(&self, state: &State) -> u32 {
-        let (mut pacer, mut volumes) = (Pacer::default(), 0);
+        let (mut pacer, mut volumes) = (slices::pacer(), 0);
         for (name, group) in state.stored_groups() {
             pacer.step().await;
             let Some(description) = state.describe_group(name, group) else { continue };

@@ -49,10 +49,11 @@ interface! {
         /// Accepts NVMe/RDMA connections at `address` whenever that is possible.
         async fn listen_rdma(&self, address: SocketAddr, report: ListenReport)
             = self.nvme.listen_rdma(address, report);
-        fn set_targets(
+        async fn set_targets(
             &self,
-            nvmeof: &Arc<ashlar_nvmeof::view::Targets>,
-            iscsi: &Arc<ashlar_iscsi::view::Targets>,
+            version: u64,
+            nvmeof: Arc<ashlar_nvmeof::view::Targets>,
+            iscsi: Arc<ashlar_iscsi::view::Targets>,
             controller_ids: RangeInclusive<u16>,
         );
         fn restrict_vhost(&self, sockets: Arc<Sockets>) = self.vhost.restrict(sockets);
