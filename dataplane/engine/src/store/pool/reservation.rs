@@ -78,7 +78,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         for (lane, reservation) in self.reservations.borrow().iter() {
             let replicas = u32::from(reservation.replicas.max(1));
             let existing = locations.chunk_count(*lane, self.active_ordinals(*lane));
-            let outstanding = (reservation.segments * replicas).saturating_sub(existing);
+            let outstanding = reservation.segments.saturating_mul(replicas).saturating_sub(existing);
             *demands.entry(reservation.replicas.min(devices).max(1)).or_default() +=
                 u64::from(outstanding.div_ceil(replicas));
         }
@@ -103,7 +103,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let reservation = self.reservations.borrow().get(&id.lane).copied();
         reservation.is_some_and(|reservation| {
             self.locations.borrow().chunk_count(id.lane, self.active_ordinals(id.lane))
-                <= reservation.segments * u32::from(reservation.replicas)
+                <= reservation.segments.saturating_mul(reservation.replicas.into())
         })
     }
 
