@@ -204,6 +204,7 @@ fn add_segments(
         kind: SegmentKind::Relocated,
         targets,
         stripe,
+        checksum: None,
         sealed: Some(length),
         birth: record.birth,
         live,

@@ -64,7 +64,12 @@ const TABLE: &[Row] = &[
     // TLS draws its own random numbers, but they change no message size and no decision.
     row("ashlar-peer", &["ashlar-env", "ashlar-codec"], &["ashlar-peer", "ashlar-sim"], true),
     row("ashlar-forwarding", &["ashlar-env", "ashlar-peer", "ashlar-volume"], &["ashlar-sim"], true),
-    row("ashlar-chunk-service", &["ashlar-engine", "ashlar-env", "ashlar-peer"], &["ashlar-sim"], true),
+    row(
+        "ashlar-chunk-service",
+        &["ashlar-engine", "ashlar-env", "ashlar-peer"],
+        &["ashlar-codec", "ashlar-sim"],
+        true,
+    ),
     row("ashlar-target-common", &["ashlar-env", "ashlar-codec"], &[], true),
     row(
         "ashlar-nvmeof",

@@ -4,28 +4,35 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
-use std::future::{pending, poll_fn};
+use std::future::{pending, poll_fn, ready};
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use ashlar_engine::chunks::CopyError;
 use ashlar_engine::protocol::{
     BoxedFuture, GONE, IoCompletion, IoOperation, IoReply, IoRequest, NoReply, PoolCompletion, PoolRequest,
-    Reachability, Transport,
+    PullRequest, Reachability, Transport,
 };
 use ashlar_engine::remote::Link;
 use ashlar_env::slots::{SlotId, Slots};
+use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Buf, BufMut, Env};
 use ashlar_peer::{CallError, Cause, Client, Message, Outgoing, ReplySpace};
 use smallvec::SmallVec;
 
-use crate::CHUNKS;
 use crate::wire::{
     Header, IoStatus, PADDED_BYTES_MAX, PADDING_END, Wire, decode_pool_reply, pool_reply_bytes_max,
 };
+use crate::{CHUNKS, PULLS};
 
 /// The deadline of a request. It only frees resources: the lane leaves a slow store behind much sooner.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The deadline of a pull, which may wait for hosts and for other pulls. Its node ends a pull whose reads or appends hang, and the
+/// keepalives of the connection end a pull whose node hangs.
+const PULL_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// The maximum number of requests in flight, which is also the transport's limit.
 const IN_FLIGHT_MAX: usize = 4096;
@@ -59,6 +66,8 @@ pub struct Connection<E> {
     /// The reads that wait for a slot, oldest first. Each has a buffer, so the pools bound their number.
     waiting_reads: RefCell<VecDeque<(Header, BufMut, IoCompletion)>>,
     is_down: Cell<bool>,
+    /// Counts the times that the node has gone down, for the pulls in flight.
+    outages: Rc<(Cell<u64>, WaitList)>,
 }
 
 impl<E: Env> Connection<E> {
@@ -73,6 +82,7 @@ impl<E: Env> Connection<E> {
             waker: RefCell::new(Waker::noop().clone()),
             waiting_reads: RefCell::default(),
             is_down: Cell::new(false),
+            outages: Rc::default(),
         });
         env.spawn(Rc::clone(&connection).receive_replies());
         connection
@@ -93,6 +103,8 @@ impl<E: Env> Connection<E> {
         }
         self.link().inspect(|link| link.reset());
         if is_down {
+            self.outages.0.update(|count| count + 1);
+            self.outages.1.notify();
             for (id, completion) in self.completions.take().into_iter().flatten() {
                 self.calls.borrow_mut().cancel(id);
                 complete(completion, Err(NoReply::OutcomeUnknown));
@@ -246,6 +258,20 @@ impl<E: Env> Transport for Connection<E> {
     fn send(&self, request: PoolRequest, completion: PoolCompletion) {
         let reply = ReplySpace::UpTo(pool_reply_bytes_max(&request));
         self.call(Header::Pool { request }, &[], reply, Completion::Pool(completion, request));
+    }
+
+    fn pull(&self, request: PullRequest) -> BoxedFuture<Result<(), CopyError>> {
+        let Some(client) = self.client() else { return Box::pin(ready(Err(GONE.into()))) };
+        let payload = [Buf::from_heap(request.encode()[..].into())];
+        let deadline = self.env.now().plus(PULL_TIMEOUT);
+        let call = client
+            .call(Outgoing { service: PULLS, args: &[], payload: &payload, deadline }, ReplySpace::UpTo(0));
+        let (outages, before) = (Rc::clone(&self.outages), self.outages.0.get());
+        Box::pin(async move {
+            let reply = with_deadline(outages.1.wait_until(|| outages.0.get() != before), call).await;
+            let error = reply.and_then(|reply| Option::<CopyError>::decode(&reply.ok()?.args)).ok_or(GONE)?;
+            error.map_or(Ok(()), Err)
+        })
     }
 }
 

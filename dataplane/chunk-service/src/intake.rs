@@ -44,7 +44,7 @@ enum Job {
 }
 
 /// Serves the requests that `endpoint` receives on the reactor of `driver`, and counts them in `received`. The endpoint
-/// must offer the [`service`](crate::service). Never completes.
+/// must offer the [`services`](crate::services). Never completes.
 pub async fn serve<E: Env, D: Disk>(
     env: &E,
     endpoint: &Endpoint<E>,

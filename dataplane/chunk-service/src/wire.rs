@@ -1,13 +1,16 @@
 //! The messages of the chunk service: a tag byte and fixed little-endian fields, in a frame's arguments.
 //!
-//! Only chunk data and the entries of a listing are payload. Every value has exactly one encoding.
+//! Only chunk data, the entries of a listing and the request of a pull are payload. Every value has exactly one encoding.
 
-use ashlar_engine::chunks::{ChunkStat, GcResponse, Inventory, Ordinals, Reserve, Seal, StoreError};
+use ashlar_engine::chunks::{
+    ChunkAddress, ChunkStat, CopyError, CopySpec, GcResponse, Inventory, Ordinals, Pull, RepairRank, Reserve,
+    Seal, StoreError, Verification,
+};
 use ashlar_engine::ids::{
     ChunkId, CreationNumber, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret,
 };
 use ashlar_engine::protocol::{
-    ChunkState, Detail, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest, PoolStatus,
+    ChunkState, Detail, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest, PoolStatus, PullRequest,
 };
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Buf, ReactorId};
@@ -153,6 +156,10 @@ structs! {
     Ordinals { active, retained }
     IoStatus { error, is_failing, has_moved }
     PoolArgs { error, status, detail }
+    ChunkAddress { id, place }
+    CopySpec { length, verification, reads_back, rank }
+    Pull { source_node, source, spec }
+    PullRequest { target, epoch, pull }
 }
 
 enums! {
@@ -172,12 +179,18 @@ enums! {
         8 => Reserve { lane, epoch, segments, force, ordinals },
         9 => Gc { lane },
         10 => ListenForGc { lane, response },
+        11 => AnnounceRepair { lane, rank },
     }
     Detail {
         0 => None {},
         1 => Page { fence, last, inventory },
         2 => Refused { segments },
         3 => Reclaimed {},
+        4 => Outranked {},
+    }
+    Verification {
+        1 => Structures { secret },
+        2 => Checksum { value },
     }
     GcResponse {
         1 => Reclaimed {},
@@ -280,6 +293,38 @@ impl Wire for ChunkId {
             creation: CreationNumber::checked(u64::take(input)?)?,
         })
         .filter(|id| id.is_valid())
+    }
+}
+
+impl Wire for RepairRank {
+    fn put(&self, out: &mut Bytes) {
+        out.push(self.get());
+    }
+
+    fn take(input: &mut &[u8]) -> Option<Self> {
+        u8::take(input).filter(|rank| *rank <= Self::MOVE.get()).map(|rank| Self::of(rank.into()))
+    }
+}
+
+impl Wire for CopyError {
+    fn put(&self, out: &mut Bytes) {
+        match self {
+            Self::SourceUnreachable => out.push(1),
+            Self::NotIntact => out.push(2),
+            Self::Target(error) => {
+                out.push(3);
+                error.put(out);
+            }
+        }
+    }
+
+    fn take(input: &mut &[u8]) -> Option<Self> {
+        match u8::take(input)? {
+            1 => Some(Self::SourceUnreachable),
+            2 => Some(Self::NotIntact),
+            3 => StoreError::take(input).map(Self::Target),
+            _ => None,
+        }
     }
 }
 
@@ -391,10 +436,12 @@ pub fn fuzz(data: &[u8]) {
         Header::decode(data).map(|header| header.encode()),
         IoStatus::decode(data).map(|status| status.encode()),
         PoolArgs::decode(data).map(|args| args.encode()),
+        Option::<CopyError>::decode(data).map(|error| error.encode()),
     ];
     for encoded in encodings.into_iter().flatten() {
         assert!(encoded[..] == *data && data.len() <= ARGS_BYTES_MAX);
     }
+    assert!(PullRequest::decode(data).is_none_or(|request| request.encode()[..] == *data));
     let lane = LaneId::take(&mut &*data);
     if let Some(chunks) = lane.and_then(|lane| decode_page(data, lane, None, None)) {
         assert_eq!(chunks.iter().flat_map(Wire::encode).collect::<Vec<_>>(), data);
@@ -451,11 +498,29 @@ mod tests {
         assert!(bytes.len() <= ARGS_BYTES_MAX && state(1).encode().len() <= STATE_BYTES_MAX);
         assert_eq!(PoolArgs::decode(&bytes), Some(reply));
         assert!((0..bytes.len()).all(|len| PoolArgs::decode(&bytes[..len]).is_none()));
+        fuzz_each_bit(&bytes);
+    }
+
+    fn fuzz_each_bit(bytes: &Bytes) {
         for bit in 0..8 * bytes.len() {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             fuzz(&flipped);
         }
+    }
+
+    #[test]
+    fn a_pull_has_one_encoding() {
+        let address = |segment| ChunkAddress { id: state(segment).stat.id, place: state(segment).place };
+        let verification = Verification::Structures { secret: SegmentSecret([4; 16]) };
+        let spec = CopySpec { length: 8192, verification, reads_back: true, rank: RepairRank::MOVE };
+        let pull = Pull { source_node: 9, source: address(1), spec };
+        let request = PullRequest { target: address(2), epoch: Epoch(3), pull };
+        let bytes = request.encode();
+        assert_eq!(PullRequest::decode(&bytes), Some(request));
+        assert!((0..bytes.len()).all(|len| PullRequest::decode(&bytes[..len]).is_none()));
+        fuzz_each_bit(&bytes);
+        fuzz_each_bit(&Some(CopyError::Target(StoreError::Fenced { fence: 7 })).encode());
     }
 
     #[test]

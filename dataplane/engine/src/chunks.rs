@@ -7,10 +7,12 @@
 use std::future::{Future, pending, ready};
 use std::hash::{Hash, Hasher};
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use ashlar_env::BufPool;
 use ashlar_env::buf::{Buf, BufMut, PoolPlan};
 use ashlar_env::disk::DiskError;
+use ashlar_env::mesh::ReactorId;
 use rustc_hash::FxHasher;
 
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
@@ -21,6 +23,9 @@ pub type Numbers = RangeInclusive<u64>;
 
 /// Every segment and stripe number.
 pub const ALL_NUMBERS: Numbers = 0..=u64::MAX;
+
+/// The time for which [`Chunks::announce_repair`] holds back the less urgent repairs of other lanes.
+pub const ANNOUNCEMENT_LIFETIME: Duration = Duration::from_millis(1500);
 
 /// An error from a chunk store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -220,6 +225,100 @@ pub struct Seal {
     pub length: u32,
 }
 
+/// Where a chunk is stored. An outdated place does no harm: a slot serves only the chunk that it holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// The device.
+    pub device: uuid::Uuid,
+    /// The reactor that drives the device.
+    pub driver: ReactorId,
+    /// The slot's number on the device.
+    pub slot: u32,
+}
+
+/// All that any node needs to ask the chunk's node for an append or a read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChunkAddress {
+    /// The chunk.
+    pub id: ChunkId,
+    /// Its last known place.
+    pub place: Place,
+}
+
+/// The urgency of a copy: the number of failures that would destroy its data if the copy was not made. Lower is more urgent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RepairRank(u8);
+
+impl RepairRank {
+    /// The rank of a copy that adds no redundancy. It is the least urgent.
+    pub const MOVE: Self = Self(REPLICAS_MAX as u8);
+
+    /// Returns the rank of a copy of data that `failures` would destroy.
+    #[must_use]
+    pub fn of(failures: usize) -> Self {
+        Self(failures.min(REPLICAS_MAX) as u8)
+    }
+
+    /// Returns the number of failures, which is at most [`REPLICAS_MAX`].
+    #[must_use]
+    pub const fn get(self) -> u8 {
+        self.0
+    }
+}
+
+/// How a node without the lane's key tells that the stored bytes of a chunk are intact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verification {
+    /// They are the records or batches of an unencrypted segment, which carry their own tags and checksums.
+    Structures {
+        /// The secret of the segment.
+        secret: SegmentSecret,
+    },
+    /// They are a shard, or the ciphertext of a segment.
+    Checksum {
+        /// The recorded [`DataChecksum`](ashlar_codec::DataChecksum) of all those bytes.
+        value: u32,
+    },
+}
+
+/// The copy of a complete chunk into an empty one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopySpec {
+    /// The length in bytes.
+    pub length: u32,
+    /// What the bytes must satisfy.
+    pub verification: Verification,
+    /// True if the copy is also read back, and compared with what was written.
+    pub reads_back: bool,
+    /// Decides which copy goes first on a node that has too many.
+    pub rank: RepairRank,
+}
+
+/// A copy that the node of the new chunk makes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pull {
+    /// The node that has `source`. It may be the node of the new chunk.
+    pub source_node: u64,
+    /// The chunk to read.
+    pub source: ChunkAddress,
+    /// What to copy.
+    pub spec: CopySpec,
+}
+
+/// Why a copy has failed. Its chunk may have any contents then, and must not be sealed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CopyError {
+    /// The node of the new chunk got no answer from the source. Another node may get one.
+    #[error("the source of the copy is unreachable")]
+    SourceUnreachable,
+    /// The source is unreadable or corrupt, or the new chunk does not read back as it was written.
+    #[error("the copy is not intact")]
+    NotIntact,
+    /// The store of the new chunk has failed, or is unreachable.
+    #[error(transparent)]
+    Target(#[from] StoreError),
+}
+
 /// An open handle to a chunk. Operations through it need no lookup.
 pub trait Chunk: Clone + 'static {
     /// Appends the buffers in `data` at byte `offset`, which must be the end of all previous appends,
@@ -291,6 +390,21 @@ pub trait Chunk: Clone + 'static {
         ready(None)
     }
 
+    /// Returns the address under which other nodes can read the chunk, if it is in a pool.
+    fn address(&self) -> Option<ChunkAddress> {
+        None
+    }
+
+    /// Has the chunk's node fill this empty chunk from another chunk, as the writer of `epoch`. Completes when all bytes are
+    /// verified and durable. The chunk stays open. Dropping the future cancels the pull.
+    ///
+    /// # Errors
+    /// [`CopyError`]. It is [`CopyError::SourceUnreachable`] for a chunk [of this node](Self::is_local).
+    fn pull(&self, epoch: Epoch, pull: Pull) -> impl Future<Output = Result<(), CopyError>> + 'static {
+        let _ = (epoch, pull);
+        ready(Err(CopyError::SourceUnreachable))
+    }
+
     /// Durably seals the chunk at `seal.length`. Repeating the same seal succeeds, and rewrites the slot's header if
     /// that is damaged.
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static;
@@ -320,6 +434,18 @@ pub trait Chunks: Clone + 'static {
     /// store, as [`Layout::ordinals_of`](crate::layout::Layout::ordinals_of) returns them.
     fn set_ordinals(&self, ordinals: &[Ordinals]) {
         let _ = ordinals;
+    }
+
+    /// Returns the number of devices that accept new chunks.
+    fn device_count(&self) -> usize {
+        1
+    }
+
+    /// Announces that `lane` copies chunks of `rank` from or to the store's node, during the next [`ANNOUNCEMENT_LIFETIME`].
+    /// Returns false if another lane has announced a lower rank there. The lane must then start no copy on that node.
+    fn announce_repair(&self, lane: LaneId, rank: RepairRank) -> impl Future<Output = bool> + 'static {
+        let _ = (lane, rank);
+        ready(true)
     }
 
     /// Reserves space so that `lane` can have the segments in `reservation` in total, including its existing

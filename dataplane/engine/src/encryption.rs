@@ -7,6 +7,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use ashlar_codec::DataChecksum;
 use ashlar_crypto::xts::{BLOCK_BYTES, Xts};
 use ashlar_env::Env;
 use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
@@ -105,6 +106,30 @@ impl LaneCipher {
             false => "the data on the devices is encrypted, but the control state has no key for it",
         };
         format!("{cause}; restore the control state that belongs to the devices")
+    }
+}
+
+/// The checksum of all that a writer has appended to an encrypted segment, with which a node verifies a copy of the segment
+/// although it lacks the key. An unencrypted segment has none, because any node can verify its records or batches.
+#[derive(Default)]
+pub(crate) struct CiphertextChecksum(Option<DataChecksum>);
+
+impl CiphertextChecksum {
+    /// Adds the `stored` buffers of the next append, which starts at byte `offset`.
+    #[inline]
+    pub fn add(&mut self, cipher: &LaneCipher, offset: u32, stored: &[Buf]) {
+        if offset == 0 && cipher.has_key() {
+            self.0 = Some(DataChecksum::default());
+        }
+        if let Some(checksum) = &mut self.0 {
+            stored.iter().for_each(|piece| checksum.update(piece));
+        }
+    }
+
+    /// Returns the checksum so far, unless the segment is unencrypted or its first append was not added.
+    #[inline]
+    pub fn value(&self) -> Option<u32> {
+        self.0.as_ref().map(DataChecksum::value)
     }
 }
 

@@ -12,6 +12,7 @@
 //! * [`lane`] combines them: volume reads and writes, checkpoints, recovery, snapshots and compaction.
 //! * [`dedup`] stores the blocks that several lanes have in common only once.
 //! * [`remote`] lets lanes use the pool of another reactor or node, through the chunk [`protocol`].
+//! * [`puller`] copies a chunk to this node from any other, for the owner of its lane.
 //! * [`lane_set`] manages the lanes of one reactor over a local or remote pool of devices.
 //! * [`format`](mod@format) defines the on-disk structures.
 //! * [`debug`] verifies a stopped store and dumps its on-disk structures.
@@ -32,6 +33,7 @@ pub mod log;
 pub mod map;
 mod planted;
 pub mod protocol;
+pub mod puller;
 pub mod remote;
 mod rw_lock;
 mod salvage;

@@ -35,6 +35,8 @@ ashlar_env::planted_bugs! {
         free_before_parity,
         /// Repairs a replica from another whose data does not match its checksums.
         repair_from_corrupt,
+        /// Seals and lists a copy although the node that has pulled it found it corrupt.
+        ignore_corrupt_pull,
         /// Derives the log of a recovered lane from whichever replicas respond.
         open_stale_replica,
         /// Derives the secrets of segments from the lane's key, which follows from the UUID of a volume.

@@ -2,7 +2,8 @@
 //!
 //! An [`IoRequest`] goes to the reactor that drives the chunk's device, and a [`PoolRequest`] to the reactor that has
 //! the pool. A [`Transport`] carries both: the [`Driver`](crate::store::Driver) of a reactor passes them by reference,
-//! and `ashlar-chunk-service` encodes them. `docs/design/chunk-service.md` describes the guarantees.
+//! and `ashlar-chunk-service` encodes them. A [`PullRequest`] only goes to another node, and runs on the reactor that
+//! receives it. `docs/design/chunk-service.md` describes the guarantees.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -11,12 +12,14 @@ use std::rc::Rc;
 
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::disk::DiskError;
-use ashlar_env::mesh::ReactorId;
 use ashlar_env::sync::{Call, CallId, CallTable};
 use smallvec::SmallVec;
-use uuid::Uuid;
 
-use crate::chunks::{ChunkStat, GcResponse, Inventory, Ordinals, Reserve, Seal, StoreError};
+pub use crate::chunks::Place;
+use crate::chunks::{
+    ChunkAddress, ChunkStat, CopyError, GcResponse, Inventory, Ordinals, Pull, RepairRank, Reserve, Seal,
+    StoreError,
+};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentSecret};
 
 /// The error of a store that is unreachable, or that cannot tell.
@@ -27,17 +30,6 @@ pub const PAGE_CHUNKS_MAX: usize = 1024;
 
 /// The future of a request that is off the I/O path.
 pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T>>>;
-
-/// Where a chunk is stored. An outdated place does no harm: a slot serves only the chunk that it holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// The device.
-    pub device: Uuid,
-    /// The reactor that drives the device.
-    pub driver: ReactorId,
-    /// The slot's number on the device.
-    pub slot: u32,
-}
 
 /// An append or a read.
 #[derive(Debug)]
@@ -80,6 +72,17 @@ impl IoReply {
     }
 }
 
+/// Asks a node to fill one of its chunks from a chunk that it reads itself. See [`Chunk::pull`](crate::chunks::Chunk::pull).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PullRequest {
+    /// The empty chunk.
+    pub target: ChunkAddress,
+    /// The epoch of the writer that has created that chunk.
+    pub epoch: Epoch,
+    /// What to copy.
+    pub pull: Pull,
+}
+
 /// A request to a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are the arguments of the methods of `Chunks`")]
@@ -104,6 +107,8 @@ pub enum PoolRequest {
     Gc { lane: LaneId },
     /// Waits for the next GC request to a lane on the pool's own node.
     ListenForGc { lane: LaneId, response: GcResponse },
+    /// Announces that the lane copies chunks from or to this node.
+    AnnounceRepair { lane: LaneId, rank: RepairRank },
 }
 
 impl PoolRequest {
@@ -187,6 +192,8 @@ pub enum Detail {
     },
     /// Another lane has reclaimed space.
     Reclaimed,
+    /// Another lane has announced a more urgent repair.
+    Outranked,
 }
 
 /// An entry of a listing.
@@ -284,6 +291,9 @@ pub trait Transport {
 
     /// Sends a request to the pool. Completions run in the order in which the pool has replied.
     fn send(&self, request: PoolRequest, completion: PoolCompletion);
+
+    /// Sends a pull to another node. Dropping the future cancels the pull. It fails with [`GONE`] if there is no reply.
+    fn pull(&self, request: PullRequest) -> BoxedFuture<Result<(), CopyError>>;
 }
 
 /// Returns a function that delivers a value, and the future of that value.

@@ -34,7 +34,7 @@ const HANDOVERS_MAX: usize = 64;
 
 /// Returns the services that every data reactor offers.
 fn services(encryption: Encryption, limits: &FlowLimits) -> Vec<Service> {
-    let mut services = vec![ashlar_chunk_service::service(encryption)];
+    let mut services = ashlar_chunk_service::services(encryption).to_vec();
     services.extend(lane_call_services(encryption, limits.block_store_window_bytes));
     services.extend(ashlar_forwarding::services(encryption, limits.forwarding));
     services

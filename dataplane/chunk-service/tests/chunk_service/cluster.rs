@@ -9,12 +9,13 @@ use std::rc::Rc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use ashlar_chunk_service::{Clients, serve, service};
+use ashlar_chunk_service::{Clients, serve, serve_pulls, services};
 use ashlar_engine::chunks::{Chunks, Inventory};
 use ashlar_engine::format::store::SLOT_HEADERS_BYTES;
 use ashlar_engine::ids::Epoch;
-use ashlar_engine::lane::LaneConfig;
+use ashlar_engine::lane::{LaneConfig, RebuildBudget};
 use ashlar_engine::lane_set::LaneSet;
+use ashlar_engine::puller::Puller;
 use ashlar_engine::remote::{AnyPool, PoolServer};
 use ashlar_engine::store::{ChunkStore, Driver, FormatOptions, Pool, StoreMessage, reserve_slots};
 use ashlar_env::timeout::within;
@@ -87,6 +88,8 @@ pub struct Node {
     /// The newest epoch that the node's control state knows of.
     pub epoch_min: Rc<Cell<Epoch>>,
     pub routing: Rc<Routing>,
+    /// The budget of the pulls that it executes.
+    pub budget: RebuildBudget,
     /// Indexed by reactor.
     pub drivers: Vec<Rc<Driver<SimEnv, SimDisk>>>,
     _server: Rc<PoolServer<SimEnv, SimDisk>>,
@@ -182,14 +185,20 @@ impl Cluster {
         let credentials =
             ClusterCa::create(ClusterId(1), key(NODES)).issue(NodeId(local + 1), &key(index).public_key());
         let config = Config {
-            services: vec![service(Encryption::Optional)],
+            services: services(Encryption::Optional).into(),
             backoff: ms(10)..=ms(200),
             ..Config::default()
         };
         let identity = Identity::new(credentials, key(index)).unwrap();
         let (meshes, routing) =
             (self.control.mesh::<StoreMessage>(self.machines[index]), Rc::<Routing>::default());
-        let (mut endpoints, mut drivers) = (Vec::new(), Vec::new());
+        let (mut endpoints, mut drivers, budget) = (Vec::new(), Vec::new(), RebuildBudget::new(0));
+        let view_from = |endpoint: &Endpoint<SimEnv>| View {
+            local,
+            machines: self.machines,
+            endpoint: endpoint.clone(),
+            down: Rc::clone(&self.down),
+        };
         for mesh in meshes {
             let env = self.control.env(self.machines[index], mesh.local_id().0);
             let endpoint = Endpoint::new(env.clone(), &identity, Rc::new(Everyone), config.clone());
@@ -197,15 +206,15 @@ impl Cluster {
             endpoints.push((env.clone(), endpoint.clone()));
             drivers.push(Rc::clone(&driver));
             env.spawn(receive(env.clone(), mesh, Rc::clone(&driver), Rc::clone(&routing)));
+            let pools = Rc::new(Clients::new(env.clone(), CHUNK_BYTES, view_from(&endpoint)));
+            let puller =
+                Puller { env: env.clone(), driver: Rc::clone(&driver), pools, budget: budget.clone() };
+            let pulls = endpoint.clone();
+            env.spawn(async move { serve_pulls(&pulls, &puller).await });
             let routing = Rc::clone(&routing);
             env.clone().spawn(async move { serve(&env, &endpoint, &driver, &routing.received).await });
         }
-        let view = View {
-            local,
-            machines: self.machines,
-            endpoint: endpoints[0].1.clone(),
-            down: Rc::clone(&self.down),
-        };
+        let view = view_from(&endpoints[0].1);
         let pool = Pool::with_driver(Rc::clone(&drivers[0]), Uuid::nil());
         let config = LaneConfig { scrub_bytes_per_second: 0, ..LaneConfig::default() };
         let lanes = LaneSet::with_pool(env.clone(), AnyPool::Local(pool.clone()), config);
@@ -216,7 +225,18 @@ impl Cluster {
         pool.set_inventory_source(move || source.get());
         let server = PoolServer::start(&env, pool, move |_| min.get());
         Self::distribute(endpoints, Rc::clone(&routing));
-        Rc::new(Node { env, view, lanes, clients, inventory, epoch_min, routing, drivers, _server: server })
+        Rc::new(Node {
+            env,
+            view,
+            lanes,
+            clients,
+            inventory,
+            epoch_min,
+            routing,
+            budget,
+            drivers,
+            _server: server,
+        })
     }
 
     /// Passes the connections of a node to its reactors.

@@ -2,5 +2,6 @@
 
 mod cluster;
 mod lanes;
+mod pulls;
 mod service;
 mod space;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ashlar_chunk_service::{Clients, Cluster as _, service};
+use ashlar_chunk_service::{Clients, Cluster as _, services};
 use ashlar_engine::chunks::{Chunk, Chunks, Inventory, Ordinals, Reservation, Seal, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::remote::{PeerPools, RemoteChunk, RemoteStore};
@@ -18,18 +18,18 @@ use ashlar_sim::{DiskFaults, Profile, Rate};
 
 use crate::cluster::{CHUNK_BYTES, Cluster, REACTORS, device, driver_of, ms, run, run_with_slots};
 
-const LANE: LaneId = LaneId { key: LaneKey(7), index: 0 };
-const GONE: StoreError = StoreError::Disk(DiskError::Gone);
+pub const LANE: LaneId = LaneId { key: LaneKey(7), index: 0 };
+pub const GONE: StoreError = StoreError::Disk(DiskError::Gone);
 /// The reactor of node 1 that has neither the pool nor a device.
 const INTAKE: u16 = 3;
-const FIRST: Epoch = Epoch(1);
+pub const FIRST: Epoch = Epoch(1);
 const INDEXES: Ordinals = Ordinals { active: 1 << 1, retained: 0 };
 
-fn id(segment: u64) -> ChunkId {
+pub fn id(segment: u64) -> ChunkId {
     ChunkId::original(LANE, SegmentId(segment), SegmentKind::Log, 1)
 }
 
-fn page(byte: u8) -> Buf {
+pub fn page(byte: u8) -> Buf {
     Buf::from_heap(vec![byte; 4096].into())
 }
 
@@ -41,7 +41,7 @@ fn segments(segments: u32) -> Reservation {
     Reservation { segments, replicas: 1 }
 }
 
-async fn read(chunk: &RemoteChunk, offset: u32, len: usize) -> Result<Vec<u8>, StoreError> {
+pub async fn read(chunk: &RemoteChunk, offset: u32, len: usize) -> Result<Vec<u8>, StoreError> {
     let buf = BufPool::on_heap(PoolPlan { limits: [1; 5] }).alloc(len).await;
     Ok(chunk.read(offset, buf).await?.to_vec())
 }
@@ -52,7 +52,7 @@ impl Cluster {
     }
 
     /// Returns a store that is fenced and listed.
-    async fn take_over(&self, owner: usize, epoch: Epoch) -> RemoteStore {
+    pub async fn take_over(&self, owner: usize, epoch: Epoch) -> RemoteStore {
         let store = self.store(owner);
         store.fence(LANE.key, epoch).await.unwrap();
         store.refresh_listing(LANE.key).await.unwrap();
@@ -558,7 +558,8 @@ fn arbitrary_requests_are_answered_and_leave_other_lanes_intact() {
         let client = cluster.node(2).view.connect(1).unwrap();
         // The tags and lengths of the requests. Small values make most fields valid.
         let io = [([1, 0], 65), ([2, 0], 55), ([0, 0], 2), ([4, 0], 2)];
-        let pool = (1..).zip([2, 71, 43, 38, 30, 34, 13, 41, 12, 13, 3]).map(|(tag, len)| ([3, tag], len));
+        let pool =
+            (1..).zip([2, 71, 43, 38, 30, 34, 13, 41, 12, 13, 13, 3]).map(|(tag, len)| ([3, tag], len));
         let kinds: Vec<([u8; 2], usize)> = io.into_iter().chain(pool).collect();
         for _ in 0..3000 {
             let (tags, len) = kinds[env.random_below(kinds.len() as u64) as usize];
@@ -575,7 +576,7 @@ fn arbitrary_requests_are_answered_and_leave_other_lanes_intact() {
                 args[10..18].copy_from_slice(&1_u64.to_le_bytes());
             }
             let size = || [0, 1, 4096, 5000, 20 << 10][env.random_below(5) as usize];
-            let (payload, service) = ([Buf::zeroes(size())], service(Encryption::Optional).id);
+            let (payload, service) = ([Buf::zeroes(size())], services(Encryption::Optional)[0].id);
             let deadline = cluster.node(2).env.now().plus(Duration::from_secs(5));
             let reply_bytes = [size(), 128 << 10, 2 << 20][env.random_below(3) as usize];
             let request = Outgoing { service, args: &args, payload: &payload, deadline };

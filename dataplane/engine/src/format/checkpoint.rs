@@ -39,6 +39,8 @@ pub(crate) const LABEL: std::ops::Range<usize> = LOCATION_AT..TAG_AT;
 const OPEN: u32 = u32::MAX;
 /// The location code of a segment that is stored in a stripe.
 const ENCODED: u8 = 2;
+/// The location code of a segment that has replicas, and a checksum of its ciphertext.
+const WITH_CHECKSUM: u8 = 3;
 const RESTORING: u8 = 1 << 1;
 const PART: u8 = 1 << 2;
 const LISTS_IN_PARTS: u8 = 1 << 3;
@@ -239,6 +241,8 @@ pub struct SegmentRecord {
     pub targets: Option<Targets>,
     /// The stripe that stores the segment instead of replicas. A relocated segment has none.
     pub stripe: Option<StripeSource>,
+    /// The checksum of the stored bytes. Only a sealed segment that is encrypted, and that has replicas, can have one.
+    pub checksum: Option<u32>,
     /// The replicas of the segment, or the shards of its stripe. A relocated segment has none, and neither has a log
     /// segment without a length, which its run lists.
     pub chunks: ChunkList,
@@ -279,6 +283,7 @@ impl SegmentRecord {
         SEGMENT_BYTES
             + self.targets.as_ref().map_or(0, |targets| 4 + 13 * targets.len())
             + self.stripe.as_ref().map_or(0, StripeSource::bytes)
+            + self.checksum.map_or(0, |_| 4)
             + self.chunks.bytes()
     }
 }
@@ -336,6 +341,8 @@ impl Checkpoint {
                 });
             } else if let Some(source) = &segment.stripe {
                 source.encode(out.u8(ENCODED));
+            } else if let Some(checksum) = segment.checksum {
+                out.u8(WITH_CHECKSUM).u32(checksum);
             } else {
                 out.u8(0);
             }
@@ -600,11 +607,15 @@ fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
     let id = fields.segment()?;
     let kind = SegmentKind::from_code(fields.u8()?).filter(|kind| *kind != SegmentKind::Shard)?;
 
-    let mut stripe = None;
+    let (mut stripe, mut checksum) = (None, None);
     let targets = match fields.u8()? {
         0 => None,
         ENCODED => {
             stripe = Some(StripeSource::decode(fields)?);
+            None
+        }
+        WITH_CHECKSUM => {
+            checksum = Some(fields.u32()?);
             None
         }
         _ => Some((0..fields.count(13)?).map(|_| target(fields)).collect::<Option<_>>()?),
@@ -615,6 +626,7 @@ fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
         kind,
         targets,
         stripe,
+        checksum,
         sealed,
         birth: fields.birth()?,
         live: fields.u64()? as i64,
@@ -706,6 +718,7 @@ pub(crate) mod tests {
                         [5, 6].map(|it| Target { segment: SegmentId(it), granules: 32, end: 40 }).into(),
                     ),
                     stripe: None,
+                    checksum: None,
                     chunks: ChunkList::default(),
                     sealed: Some(65536),
                     birth: Birth(1),
@@ -716,6 +729,7 @@ pub(crate) mod tests {
                     kind: SegmentKind::Log,
                     targets: None,
                     stripe: None,
+                    checksum: None,
                     chunks: ChunkList::originals(5),
                     sealed: None,
                     birth: Birth(1),

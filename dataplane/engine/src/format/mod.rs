@@ -20,4 +20,5 @@ pub mod scan;
 pub mod store;
 pub mod stripe;
 pub mod translation;
+pub(crate) mod unit;
 pub(crate) mod wire;

@@ -18,6 +18,7 @@
 //! * `maps`: lookups and traversals of the maps.
 //! * `reservation`: space reservation for thick volumes.
 //! * `io`: host reads, writes and reflink copies.
+//! * `copy`: copies of complete chunks, from device to device.
 //! * `erasure`: encoding sealed segments, and repairing their shards.
 //! * `checkpoint`: saving the state.
 //! * `compaction`: garbage collection.
@@ -41,6 +42,7 @@ mod committer;
 mod compaction;
 mod compression;
 mod config;
+pub(crate) mod copy;
 mod dedup;
 mod defragmentation;
 mod erasure;

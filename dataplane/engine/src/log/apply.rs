@@ -61,6 +61,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let (sequence, previous) = (record.sequence + 1, record.link);
             let position = Position { offset: record.end, sequence, previous, ..state.applied };
             state.applied = position;
+            state.applied_checksum = record.checksum.filter(|_| record.next.is_none());
             // The seal that follows a *next* record covers all earlier records.
             match record.marker.take() {
                 Some(marker) => state.record = *marker,
@@ -74,7 +75,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             drop(state);
             if let Some(next) = record.next {
                 self.sink.segment_opened(next);
-                self.seal_in_background(record.segment, record.end);
+                self.seal_in_background(record.segment, record.end, record.checksum);
             }
             self.complete_all(&mut record.ops, &Ok(()));
             self.state.borrow_mut().batches.push(record.ops);
@@ -109,9 +110,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
     }
 
-    /// Seals a finished segment at `length` bytes, in the background.
-    pub fn seal_in_background(self: &Rc<Self>, segment: SegmentId, length: u32) {
+    /// Seals a finished segment at `length` bytes, in the background. `checksum` is that of its ciphertext.
+    pub fn seal_in_background(self: &Rc<Self>, segment: SegmentId, length: u32, checksum: Option<u32>) {
         self.assert_may_seal(segment);
+        self.segments.set_ciphertext_checksum(segment, checksum);
         let shared = Rc::clone(self);
         self.env.spawn(async move { shared.seal(segment, length).await });
     }

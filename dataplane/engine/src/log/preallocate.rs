@@ -50,7 +50,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         let Ok((segment, replicas)) = shared.create_segment(store_set, Reserve::None).await else {
             return false;
         };
-        let created = OpenSegment { segment, replicas, end: 0 };
+        let created = OpenSegment::new(segment, replicas, 0);
         let mut state = shared.state.borrow_mut();
         let is_wider = shared.gains_by(state.current.store_set(), store_set) && state.wider.is_none();
         // The log may have rolled during the creation, and segment numbers must increase along the log.
@@ -218,7 +218,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let mut fatal = None;
         match created {
             Ok((segment, replicas)) => {
-                state.preallocated = Preallocated::Ready(OpenSegment { segment, replicas, end: 0 });
+                state.preallocated = Preallocated::Ready(OpenSegment::new(segment, replicas, 0));
                 state.full = reserved;
                 state.from_reserve.extend(reserved.then_some(segment));
             }

@@ -88,7 +88,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         state.abandoned.extend(state.in_flight.iter().filter_map(|record| record.next));
         state.withdraw_in_flight();
         let Position { segment, offset, .. } = state.applied;
-        state.current = OpenSegment { segment, replicas: self.segments.replicas(segment), end: offset };
+        state.current = OpenSegment::new(segment, self.segments.replicas(segment), offset);
     }
 
     /// Waits until a run has started on enough stores, and fails the operations that wait too long. Returns the run and
@@ -266,6 +266,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         state.proof =
             if tail.is_empty() { Proof::Complete } else { Proof::Missing { since: self.env.now() } };
         state.record = run.record;
+        let ended_checksum = std::mem::replace(&mut state.applied_checksum, run.open.checksum.value());
         state.current = run.open;
         state.applied = run.end;
         state.sequence = run.end.sequence;
@@ -281,8 +282,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         drop(state);
 
         self.complete_all(&mut acknowledged, &Ok(()));
-        self.seal_in_background(ended.segment, ended.offset);
-        emptied.into_iter().for_each(|segment| self.seal_in_background(segment, 0));
+        self.seal_in_background(ended.segment, ended.offset, ended_checksum);
+        emptied.into_iter().for_each(|segment| self.seal_in_background(segment, 0, None));
         abandoned.into_iter().for_each(|segment| self.discard(segment));
         self.preallocate();
     }

@@ -295,6 +295,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let (encoded, copy) =
             (state.headers.before(sequence + 1), &state.headers.before(sequence)[..size.copy]);
         let buffers = state.assembler.assemble(state.current.segment, offset, encoded, copy, logged);
+        state.current.checksum.add(self.segments.cipher(), offset, &buffers);
         let ids = start(state, buffers, slots, attempt);
         let payload_at = offset + size.payload_at(self.align) as u32;
         let end = offset + size.total(self.align) as u32;
@@ -307,6 +308,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             payload_at,
             end,
             link,
+            checksum: state.current.checksum.value(),
             ops,
             next: None,
             marker: None,

@@ -7,6 +7,7 @@ use ashlar_env::Instant;
 use ashlar_env::sync::{CallId, WaitList};
 
 use crate::chunks::{Chunk, Reserve, timeout_error};
+use crate::encryption::CiphertextChecksum;
 use crate::ids::{SegmentId, StoreSet, TagKey};
 use crate::segment::{ReplicaError, Replicas};
 
@@ -51,6 +52,8 @@ pub(super) struct InFlight {
     pub end: u32,
     /// The link by which the next record names this one.
     pub link: u32,
+    /// The [`CiphertextChecksum`] of its segment up to `end`.
+    pub checksum: Option<u32>,
     pub ops: Vec<Queued>,
     /// The next segment, if this is a *next* record.
     pub next: Option<SegmentId>,
@@ -94,9 +97,15 @@ pub(super) struct OpenSegment<K> {
     pub segment: SegmentId,
     pub replicas: Replicas<K>,
     pub end: u32,
+    pub checksum: CiphertextChecksum,
 }
 
 impl<K> OpenSegment<K> {
+    /// Returns a segment whose next record goes to byte `end`.
+    pub fn new(segment: SegmentId, replicas: Replicas<K>, end: u32) -> Self {
+        Self { segment, replicas, end, checksum: CiphertextChecksum::default() }
+    }
+
     pub fn store_set(&self) -> StoreSet {
         self.replicas.iter().map(|replica| replica.store_number).collect()
     }
@@ -181,6 +190,8 @@ pub(super) struct State<K> {
     pub previous: u32,
     /// The position of the first unapplied record.
     pub applied: Position,
+    /// The [`CiphertextChecksum`] of the segment of `applied`, up to that position. A switch ends the segment there.
+    pub applied_checksum: Option<u32>,
     pub proof: Proof,
     /// The latched error. Once it is set, every operation fails.
     pub failed: Option<LogError>,

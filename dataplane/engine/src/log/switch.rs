@@ -111,7 +111,7 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
                 stores,
             );
             let written = match created.await {
-                Ok((segment, replicas)) => self.write(OpenSegment { segment, replicas, end: 0 }).await,
+                Ok((segment, replicas)) => self.write(OpenSegment::new(segment, replicas, 0)).await,
                 Err(failed) => Err(failed),
             };
             let Err(error) = written else { return written };
@@ -201,7 +201,9 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
                 &mut encoded,
             );
             let copy = &run.last_header[..size.copy];
-            records.push((offset, assembler.assemble(segment, offset, &encoded, copy, ops.iter())));
+            let buffers = assembler.assemble(segment, offset, &encoded, copy, ops.iter());
+            run.open.checksum.add(segments.cipher(), offset, &buffers);
+            records.push((offset, buffers));
             run.last_header = encoded;
             let mut payload_at = offset + size.payload_at(align) as u32;
             for op in ops {

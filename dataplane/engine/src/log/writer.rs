@@ -154,7 +154,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     ) -> Self {
         let Recovered { position, previous_header, record, abandoned, postponed, has_tail, .. } = recovered;
         let segment = position.segment;
-        let open = OpenSegment { segment, replicas: segments.replicas(segment), end: position.offset };
+        let open = OpenSegment::new(segment, segments.replicas(segment), position.offset);
         assert!((1..=1024).contains(&config.window), "invalid window of {} records", config.window);
         let align = segments.align_bytes();
         let bytes = segments.segment_bytes().min(config.segment_bytes_max);
@@ -179,6 +179,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             sequence: position.sequence,
             previous: position.previous,
             applied: position,
+            applied_checksum: None,
             proof: if has_tail { Proof::Missing { since: env.now() } } else { Proof::Complete },
             failed: None,
             broken: StoreSet::EMPTY,

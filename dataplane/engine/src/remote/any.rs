@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use super::{Link, RemoteChunk, RemoteStore, UnionStore};
 use crate::chunks::{
-    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, Reservation, Reserve, Seal,
-    StoreError, StoreInfo,
+    Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, GcResponse, Inventory, Numbers, Ordinals, Pull,
+    RepairRank, Reservation, Reserve, Seal, StoreError, StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, ChunkState};
@@ -173,6 +173,14 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
 
     fn set_ordinals(&self, ordinals: &[Ordinals]) {
         query!(self, store => store.set_ordinals(ordinals));
+    }
+
+    fn device_count(&self) -> usize {
+        query!(self, store => store.device_count())
+    }
+
+    fn announce_repair(&self, lane: LaneId, rank: RepairRank) -> impl Future<Output = bool> + 'static {
+        begin!(self, store => store.announce_repair(lane, rank))
     }
 
     fn reserve_space(
@@ -384,6 +392,20 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         match self {
             Self::Local(chunk) => Some(chunk.device()),
             Self::Remote(chunk, _) => chunk.device(),
+        }
+    }
+
+    fn address(&self) -> Option<ChunkAddress> {
+        match self {
+            Self::Local(chunk) => chunk.address(),
+            Self::Remote(chunk, _) => chunk.address(),
+        }
+    }
+
+    fn pull(&self, epoch: Epoch, pull: Pull) -> impl Future<Output = Result<(), CopyError>> + 'static {
+        match self {
+            Self::Local(chunk) => Box::pin(chunk.pull(epoch, pull)) as BoxedFuture<_>,
+            Self::Remote(chunk, _) => Box::pin(chunk.pull(epoch, pull)),
         }
     }
 

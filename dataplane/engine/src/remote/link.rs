@@ -1,6 +1,7 @@
 //! One reactor's link to one pool: the pool's last known status, and the task that keeps the cached listings current.
 
 use std::cell::{Cell, RefCell};
+use std::future::ready;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -10,9 +11,10 @@ use ashlar_env::sync::{Call, CallTable, WaitList};
 use ashlar_env::timeout::within;
 
 use super::store::Store;
+use crate::chunks::CopyError;
 use crate::protocol::{
-    FailedAt, GONE, IoCompletion, IoReply, IoRequest, NoReply, PoolReply, PoolRequest, PoolStatus,
-    Reachability, Transport, one_shot,
+    BoxedFuture, FailedAt, GONE, IoCompletion, IoReply, IoRequest, NoReply, PoolReply, PoolRequest,
+    PoolStatus, PullRequest, Reachability, Transport, one_shot,
 };
 
 /// The interval at which an idle link asks for the status of the pool.
@@ -113,10 +115,18 @@ impl Link {
         reply
     }
 
-    pub(super) fn read(&self, request: IoRequest) -> Call<IoReply> {
+    /// Sends a read.
+    pub(crate) fn read(&self, request: IoRequest) -> Call<IoReply> {
         let (completion, reply) = IoCompletion::new(&self.io_calls, None);
         self.send_io(request, completion);
         reply
+    }
+
+    pub(super) fn pull(&self, request: PullRequest) -> BoxedFuture<Result<(), CopyError>> {
+        match self.transport.upgrade() {
+            Some(transport) => transport.pull(request),
+            None => Box::pin(ready(Err(GONE.into()))),
+        }
     }
 
     /// Sends a request to the pool, and returns the future of the result of `apply`. The link calls `apply` even if

@@ -92,6 +92,11 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
                     return Ok(Detail::Reclaimed);
                 }
             }
+            PoolRequest::AnnounceRepair { lane, rank } => {
+                if !self.pool.announce_repair(lane, rank).await {
+                    return Ok(Detail::Outranked);
+                }
+            }
             PoolRequest::ListenForGc { lane, response } => self.pool.next_gc_request(lane, response).await,
         }
         Ok(Detail::None)

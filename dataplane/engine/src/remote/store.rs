@@ -15,13 +15,13 @@ use uuid::Uuid;
 
 use super::Link;
 use crate::chunks::{
-    ALL_NUMBERS, Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, Reservation, Reserve,
-    Seal, StoreError, StoreInfo,
+    ALL_NUMBERS, Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, GcResponse, Inventory, Numbers, Ordinals,
+    Pull, RepairRank, Reservation, Reserve, Seal, StoreError, StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentSecret};
 use crate::protocol::{
     ChunkState, Detail, FailedAt, GONE, IoOperation, IoReply, IoRequest, NoReply, PAGE_CHUNKS_MAX, PoolReply,
-    PoolRequest, PoolStatus,
+    PoolRequest, PoolStatus, PullRequest,
 };
 use crate::slices::{self, dispose, drain};
 
@@ -438,6 +438,16 @@ impl Chunks for RemoteStore {
         self.0.ordinals.set(ordinals[0]);
     }
 
+    fn device_count(&self) -> usize {
+        self.0.status().map_or(0, |status| status.writable_devices.into())
+    }
+
+    fn announce_repair(&self, lane: LaneId, rank: RepairRank) -> impl Future<Output = bool> + 'static {
+        self.0.request(PoolRequest::AnnounceRepair { lane, rank }, |_, response| {
+            !response.is_ok_and(|(reply, _)| reply.detail == Detail::Outranked)
+        })
+    }
+
     fn reserve_space(
         &self,
         _: LaneId,
@@ -666,6 +676,24 @@ impl Chunk for RemoteChunk {
 
     fn device(&self) -> Option<Uuid> {
         Some(self.state().place.device)
+    }
+
+    fn address(&self) -> Option<ChunkAddress> {
+        let state = self.state();
+        Some(ChunkAddress { id: state.stat.id, place: state.place })
+    }
+
+    fn pull(&self, epoch: Epoch, pull: Pull) -> impl Future<Output = Result<(), CopyError>> + 'static {
+        let (state, chunk) = (self.state(), self.clone());
+        let target = ChunkAddress { id: state.stat.id, place: state.place };
+        let pulled = self.store.link.pull(PullRequest { target, epoch, pull });
+        async move {
+            let result = pulled.await;
+            if let Err(CopyError::Target(_)) = result {
+                chunk.note_error(false);
+            }
+            result
+        }
     }
 
     fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {

@@ -14,8 +14,8 @@ use ashlar_env::join::join;
 use uuid::Uuid;
 
 use crate::chunks::{
-    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, Reservation, Reserve, StoreError,
-    StoreInfo, revision_of,
+    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, RepairRank, Reservation, Reserve,
+    StoreError, StoreInfo, revision_of,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, GONE};
@@ -97,6 +97,14 @@ impl<C: Chunks> Chunks for UnionStore<C> {
 
     fn set_ordinals(&self, ordinals: &[Ordinals]) {
         self.0.iter().zip(ordinals.chunks(1)).for_each(|(part, own)| part.set_ordinals(own));
+    }
+
+    fn device_count(&self) -> usize {
+        self.0.first().map_or(0, C::device_count)
+    }
+
+    fn announce_repair(&self, lane: LaneId, rank: RepairRank) -> impl Future<Output = bool> + 'static {
+        self.on_first(true, |first| Box::pin(first.announce_repair(lane, rank)))
     }
 
     fn reserve_space(

@@ -15,7 +15,7 @@ use ashlar_env::timeout::with_deadline;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use super::{Inner, Replica, Segments};
+use super::{Inner, Replica, Replicas, Segments};
 use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer, timeout_error};
 use crate::ids::SegmentId;
 
@@ -198,15 +198,36 @@ impl<C: Chunks> Segments<C> {
         store_number: u8,
         read: F,
     ) -> Option<F::Output> {
-        let chunk = self.chunk_on(segment, store_number)?;
+        self.read_chunk_unless_unresponsive(&self.chunk_on(segment, store_number)?, read).await
+    }
+
+    /// Awaits `read` from any `chunk` of the lane, like [`Self::read_unless_unresponsive`].
+    pub(crate) async fn read_chunk_unless_unresponsive<F: Future>(
+        &self,
+        chunk: &C::Chunk,
+        read: F,
+    ) -> Option<F::Output> {
         if self.inner.watchdog.is_unresponsive(chunk.device()) {
             return None;
         }
         let output = with_deadline(self.timer(), read).await;
         if output.is_none() {
-            self.inner.mark_unresponsive(&chunk);
+            self.inner.mark_unresponsive(chunk);
         }
         output
+    }
+
+    /// Returns the chunks from which `segment` is best copied: its replicas on healthy, responsive devices, or else its first
+    /// source in read order.
+    pub(crate) fn copy_sources(&self, segment: SegmentId) -> Replicas<C::Chunk> {
+        let (mut sources, healthy) = (self.replicas(segment), self.healthy_replicas(segment));
+        sources.retain(|it| {
+            healthy.contains(it.store_number) && !self.inner.watchdog.is_unresponsive(it.chunk.device())
+        });
+        if sources.is_empty() {
+            sources.extend(self.inner.nth(segment, 0));
+        }
+        sources
     }
 
     /// Runs one watchdog tick for the pending reads, after the store timeout. Returns a chunk of each device

@@ -193,6 +193,8 @@ struct SegmentEntry<K> {
     kind: SegmentKind,
     /// The length in bytes. `None` while the segment is being written, and for a checkpoint segment.
     length: Option<u32>,
+    /// See [`Segments::ciphertext_checksum`].
+    checksum: Option<u32>,
     list: ChunkList,
     /// The number of copies that this owner has begun.
     copies: Cell<u32>,
@@ -208,6 +210,7 @@ impl<K: Chunk> SegmentEntry<K> {
         Self {
             kind,
             length,
+            checksum: None,
             list,
             copies: Cell::new(0),
             secret: None,

@@ -7,7 +7,7 @@
 use std::future::Future;
 
 use super::{ReplicaError, Segments};
-use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use crate::chunks::{Chunk, Chunks, Seal, StoreError, Verification};
 use crate::ids::{SegmentId, StoreSet};
 
 impl<C: Chunks> Segments<C> {
@@ -43,6 +43,27 @@ impl<C: Chunks> Segments<C> {
         self.set_aside(segment, failures.iter().map(|failed| failed.store_number).collect());
         self.inner.update(segment, |entry| entry.length = Some(length));
         Ok(failures)
+    }
+
+    /// Records the checksum of the ciphertext of `segment`, up to its final length.
+    pub(crate) fn set_ciphertext_checksum(&self, segment: SegmentId, checksum: Option<u32>) {
+        if checksum.is_some() {
+            self.inner.update(segment, |entry| entry.checksum = checksum);
+        }
+    }
+
+    /// Returns the checksum of the stored bytes of an encrypted segment. Only the owner that has written all of a segment can
+    /// record it, so a segment that a takeover has ended or replayed has none.
+    pub(crate) fn ciphertext_checksum(&self, segment: SegmentId) -> Option<u32> {
+        self.inner.registry.borrow().get(&segment)?.checksum
+    }
+
+    /// Returns how a copy of `segment` is verified, or `None` if that takes the lane's key.
+    pub(crate) fn verification(&self, segment: SegmentId) -> Option<Verification> {
+        match self.cipher().has_key() {
+            true => self.ciphertext_checksum(segment).map(|value| Verification::Checksum { value }),
+            false => self.secret(segment).map(|secret| Verification::Structures { secret }),
+        }
     }
 
     /// Seals `chunk`, which is on the store `store_number` and need not be registered. Fails if that store does not

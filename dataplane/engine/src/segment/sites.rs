@@ -48,6 +48,11 @@ impl SiteRule {
         self.departed.set(self.departed.get().with(down).without(current));
     }
 
+    /// Returns true if the lane has sites, and `stores` are in several of them.
+    pub fn spans_sites(&self, stores: StoreSet) -> bool {
+        self.members.borrow().iter().filter(|site| !site.and(stores).is_empty()).count() > 1
+    }
+
     /// Returns true if `replicas` are all in one site, although one of `all` in another site is up.
     pub fn is_violated_by(&self, all: StoreSet, replicas: StoreSet) -> bool {
         let site = self.members.borrow().iter().copied().find(|site| site.includes(replicas));

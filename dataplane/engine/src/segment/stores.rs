@@ -37,6 +37,14 @@ impl<T> Deref for ByLocality<T> {
     }
 }
 
+/// The distance between two stores. Nearer is less.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Distance {
+    SameNode,
+    OtherNode,
+    OtherSite,
+}
+
 /// The layout of a lane, and its connections.
 pub(super) struct StoreTable<C> {
     layout: RefCell<Layout>,
@@ -216,6 +224,25 @@ impl<C: Chunks> Segments<C> {
     #[must_use]
     pub fn store(&self, store_number: u8) -> C {
         self.inner.stores.get(store_number).0
+    }
+
+    /// Returns the node of a store, unless that store has left the layout or has chunks on several nodes.
+    pub(crate) fn node_of(&self, kind: StoreKind, store_number: u8) -> Option<u64> {
+        let layout = self.layout();
+        let record = layout.stores_of(kind).iter().find(|it| it.number == store_number)?;
+        record.nodes.first().copied().filter(|_| record.nodes.len() == 1)
+    }
+
+    /// Returns how far a copy between two stores of one `kind` travels.
+    pub(crate) fn distance(&self, kind: StoreKind, from: u8, to: u8) -> Distance {
+        let both = [from, to].into_iter().collect();
+        if self.node_of(kind, from).is_some_and(|node| self.node_of(kind, to) == Some(node)) {
+            Distance::SameNode
+        } else if kind == StoreKind::Replicas && self.inner.site_rule.spans_sites(both) {
+            Distance::OtherSite
+        } else {
+            Distance::OtherNode
+        }
     }
 
     /// Returns all stores.

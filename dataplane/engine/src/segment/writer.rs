@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 
 use super::{Replica, ReplicaError, Replicas, Segments};
 use crate::chunks::{Chunk, Chunks, Reserve, StoreError};
+use crate::encryption::CiphertextChecksum;
 use crate::ids::{Epoch, SegmentId, SegmentKind, SegmentSecret, StoreSet};
 
 /// Writes one segment from creation to seal.
@@ -31,6 +32,7 @@ pub struct SegmentWriter<C: Chunks> {
     /// The replicas that have been dropped.
     dropped: Rc<Cell<StoreSet>>,
     end: u32,
+    checksum: CiphertextChecksum,
     bytes_max: u32,
     align_bytes: u32,
 }
@@ -95,6 +97,7 @@ impl<C: Chunks> SegmentWriter<C> {
             replicas,
             dropped: Rc::default(),
             end: 0,
+            checksum: CiphertextChecksum::default(),
             bytes_max,
             align_bytes,
         })
@@ -169,6 +172,7 @@ impl<C: Chunks> SegmentWriter<C> {
                 stored.push(self.segments.cipher().encrypted(self.segment, self.end, piece.clone()));
                 self.end += piece.len() as u32;
             }
+            self.checksum.add(self.segments.cipher(), offset, &stored);
             self.drop_absent();
             let dropped = self.dropped.get();
             let is_active = |replica: &&Replica<C::Chunk>| !dropped.contains(replica.store_number);
@@ -195,6 +199,7 @@ impl<C: Chunks> SegmentWriter<C> {
     /// # Errors
     /// [`StoreError::Fenced`] if a newer writer has taken over.
     pub async fn seal(self) -> Result<(SegmentId, u32), ReplicaError> {
+        self.segments.set_ciphertext_checksum(self.segment, self.checksum.value());
         self.segments.seal(self.segment, self.end, self.segments.timer()).await?;
         Ok((self.segment, self.end))
     }

@@ -62,6 +62,7 @@ use ashlar_control::service::{
     Storage, Transfers,
 };
 use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::RebuildBudget;
 use ashlar_env::join::join;
 use ashlar_env::units::VolumeId as EngineVolumeId;
 use ashlar_env::{ReactorId, Spawn};
@@ -134,6 +135,8 @@ impl<P: Platform> NodeStorage<P> {
         let env = platform.env().clone();
         let dispatcher = Rc::new(Dispatcher::new(reactors));
         let (missing, inventory) = (MissingDevices::default(), SharedInventory::default());
+        let budget =
+            RebuildBudget::new(settings.config.repair.bandwidth.map_or(0, ashlar_config::Bytes::get));
         let engine_setup = EngineSetup::new(
             dispatcher.reactors().clone(),
             dispatcher.device_reactor(),
@@ -141,6 +144,7 @@ impl<P: Platform> NodeStorage<P> {
             settings,
             control.clone(),
             inventory.clone(),
+            budget.clone(),
         );
         let recorder = Rc::new(Recorder::new(env.clone(), dispatcher.clone(), control.clone()));
         let inventory = Rc::new(PoolInventory::new(dispatcher.clone(), control.clone(), inventory));
@@ -161,7 +165,6 @@ impl<P: Platform> NodeStorage<P> {
         );
         let warn_below_percent = settings.config.space.warn_below_percent;
         let free_space = FreeSpace::new(env.clone(), dispatcher.clone(), control.clone(), warn_below_percent);
-        let bandwidth = settings.config.repair.bandwidth.map_or(0, ashlar_config::Bytes::get);
         Rc::new(Self {
             replicas: Rc::new(StoredReplicas::new(
                 dispatcher.clone(),
@@ -174,7 +177,7 @@ impl<P: Platform> NodeStorage<P> {
             snapshots: Snapshots::new(env.clone(), dispatcher.clone(), control.clone()),
             transfers: LaneTransfers::new(env.clone(), dispatcher.clone(), control.clone()),
             drainer: Rc::new(Drainer::new(env.clone(), dispatcher.clone(), control.clone())),
-            rebuilder: Rc::new(Rebuilder::new(env.clone(), dispatcher.clone(), control.clone(), bandwidth)),
+            rebuilder: Rc::new(Rebuilder::new(env.clone(), dispatcher.clone(), control.clone(), budget)),
             checker: Rc::new(Checker::new(env.clone(), dispatcher.clone(), control.clone())),
             free_space: Rc::new(free_space),
             counters: Arc::default(),

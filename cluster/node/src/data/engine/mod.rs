@@ -26,8 +26,9 @@ use ashlar_chunk_service::Clients;
 use ashlar_control::service::{ControlHandle, Progress};
 use ashlar_engine::format::store::SLOT_HEADERS_BYTES;
 use ashlar_engine::ids::{LaneKey, SnapshotNumber};
-use ashlar_engine::lane::{Compression, LaneConfig};
+use ashlar_engine::lane::{Compression, LaneConfig, RebuildBudget};
 use ashlar_engine::lane_set::LaneSet;
+use ashlar_engine::puller::Puller;
 use ashlar_engine::remote::AnyPool;
 use ashlar_engine::store::{Driver, Pool, StoreMessage};
 use ashlar_env::{Mesh, ReactorId, Spawn};
@@ -73,6 +74,7 @@ pub(crate) struct EngineSetup {
     inventory: SharedInventory,
     directory: LaneDirectory,
     reactors: Reactors,
+    budget: RebuildBudget,
 }
 
 impl EngineSetup {
@@ -83,6 +85,7 @@ impl EngineSetup {
         settings: &Settings,
         control: ControlHandle,
         inventory: SharedInventory,
+        budget: RebuildBudget,
     ) -> Self {
         let mut config = settings.lanes;
         config.scrub_bytes_per_second = settings.config.scrub.rate.get();
@@ -100,6 +103,7 @@ impl EngineSetup {
             inventory,
             directory,
             reactors,
+            budget,
         }
     }
 }
@@ -135,6 +139,7 @@ impl<P: Platform> Engine<P> {
             inventory,
             directory,
             reactors,
+            budget,
         } = setup;
         let driver = Driver::new(env, mesh, device_reactor);
         let counters =
@@ -150,15 +155,19 @@ impl<P: Platform> Engine<P> {
             None => AnyPool::remote(env, &driver),
         };
         let lanes = LaneSet::with_pool(env.clone(), access, config);
+        let cluster = ControlCluster::new(control.clone(), Rc::clone(peers));
+        let clients = Rc::new(Clients::new(env.clone(), slot_bytes - SLOT_HEADERS_BYTES, cluster));
+        lanes.set_peer_pools(clients.clone());
         if let Some(endpoint) = peers.endpoint().cloned() {
+            let puller =
+                Puller { env: env.clone(), driver: Rc::clone(&driver), pools: clients.clone(), budget };
+            let pulls = endpoint.clone();
+            env.spawn(async move { ashlar_chunk_service::serve_pulls(&pulls, &puller).await });
             let (own_env, driver, counters) = (env.clone(), Rc::clone(&driver), Arc::clone(&counters));
             env.spawn(async move {
                 ashlar_chunk_service::serve(&own_env, &endpoint, &driver, &counters.replica_requests).await;
             });
         }
-        let cluster = ControlCluster::new(control.clone(), Rc::clone(peers));
-        let clients = Rc::new(Clients::new(env.clone(), slot_bytes - SLOT_HEADERS_BYTES, cluster));
-        lanes.set_peer_pools(clients.clone());
         let lane_calls = LaneCalls::start(env, mesh.local_id(), reactors, control.clone(), directory, peers);
         lanes.set_domains(Rc::new(lane_calls.clone()));
         let progress = ProgressTable::default();

@@ -223,6 +223,7 @@ fn checkpoint() -> Checkpoint {
     chunks.insert(1, CreationNumber::MAX);
     let segment = |id, kind, hosts, sealed| SegmentRecord {
         stripe: None,
+        checksum: None,
         id,
         kind,
         targets: hosts,

@@ -391,6 +391,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             Some((stripe, _)) => stripe.chunk_list(),
             None => segments.chunk_list(id),
         };
+        let stripe = segments.stripes().source(id).filter(|_| segment.has_chunks());
+        let has_sealed_replicas = segment.sealed.is_some() && segment.has_chunks() && stripe.is_none();
         SegmentRecord {
             id,
             kind: segment.kind,
@@ -399,7 +401,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
                 Location::Relocated { targets } if is_referenced => Some(targets.clone()),
                 Location::Relocated { .. } => Some(Targets::new()),
             },
-            stripe: segments.stripes().source(id).filter(|_| segment.has_chunks()),
+            stripe,
+            checksum: segments.ciphertext_checksum(id).filter(|_| has_sealed_replicas),
             chunks,
             sealed,
             birth: segment.birth,

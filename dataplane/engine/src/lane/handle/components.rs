@@ -13,6 +13,7 @@ use crate::lane::committer::Committer;
 use crate::lane::compaction::address_rewrite::Readdresser;
 use crate::lane::compaction::garbage_collection::Compactor;
 use crate::lane::compaction::victims::VictimSelector;
+use crate::lane::copy::Copier;
 use crate::lane::dedup::DedupService;
 use crate::lane::defragmentation::Defragmenter;
 use crate::lane::defragmentation::rewrite::Rewriter;
@@ -136,6 +137,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &relocations,
             &appender,
         ));
+        let copier = Rc::new(Copier::new(&base));
         let shards = Rc::new(ShardRepair::new(&base, &pools, &requests, &findings));
         let encoder = Rc::new(Encoder::new(
             &base,
@@ -183,6 +185,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
         let repair = Rc::new(Repair::new(
             &base,
             &pools,
+            &copier,
             &requests,
             &findings,
             &committer,

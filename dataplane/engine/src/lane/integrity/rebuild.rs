@@ -2,22 +2,26 @@
 //! surplus chunks off its list. It thus heals, empties leaving stores and devices, and changes the replica count.
 //!
 //! Each call derives its work from the chunk lists, and commits a checkpoint with the new lists after each batch of
-//! copies. A crash thus costs at most one batch. A replica is streamed from the nearest healthy one in large reads, and
-//! verified before it is sealed. If that source turns out to be corrupt, `repair` assembles the segment from all replicas
-//! instead.
+//! copies. A crash thus costs at most one batch.
+//!
+//! The work is done rank by rank, most urgent first. Within a rank, the copies to each store are a *flow* of their own, with as
+//! many streams as that store's node can take. The rate thus grows with the number of nodes that receive data. A flow pauses
+//! while another lane has a more urgent flow on one of its nodes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::WaitList;
+use ashlar_env::timeout::{with_deadline, within};
 
 use super::repair::MissingReplica;
-use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::chunks::{ANNOUNCEMENT_LIFETIME, Chunk, Chunks, RepairRank, StoreError};
 use crate::ids::{REPLICAS_MAX, STORES_MAX, SegmentId, SegmentKind, StoreSet};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
@@ -27,20 +31,24 @@ use crate::lane::erasure::repair::ShardRepair;
 use crate::lane::findings::Findings;
 use crate::lane::integrity::repair::Repair;
 use crate::lane::integrity::stores::StoreWatcher;
-use crate::lane::pacing::rebuild_budget::{RebuildBudget, STREAMS_MAX};
+use crate::lane::pacing::rebuild_budget::{Queue, RebuildBudget};
 use crate::lane::requests::{Request, Requests};
 use crate::lane::reservation::SpaceReservation;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::state::segment_table::{Segment, Table};
+use crate::layout::StoreKind;
 use crate::segment::Availability;
 use crate::slices::pace;
-use crate::stripe::{ShardRef, Stripes};
+use crate::stripe::{Shard, ShardRef, Stripes};
 
 /// The bounds on the number of copies between two checkpoints. Until the checkpoint, a copy takes a slot beside the chunk
 /// that it replaces, so a batch also has at most one copy for every [`SLOTS_PER_BATCHED_COPY`] slots of a store.
 const BATCH_COPIES_MIN: u32 = 8;
 const BATCH_COPIES_MAX: u32 = 256;
 const SLOTS_PER_BATCHED_COPY: u32 = 16;
+
+/// The interval at which a flow announces itself, and the time for which it waits for a node's answer.
+const ANNOUNCEMENT_INTERVAL: Duration = ANNOUNCEMENT_LIFETIME.checked_div(3).unwrap();
 
 /// A chunk to rebuild, or a segment whose surplus chunks are to be dropped.
 enum Work<K> {
@@ -67,6 +75,51 @@ impl<K: Chunk> Work<K> {
                 stripes.target_of(stripe, *index).map_or(0, |target| 1 << (STORES_MAX + usize::from(target)))
             }
         }
+    }
+}
+
+/// The work of one rank whose copies go to one store, or that the owner does by itself.
+struct Flow<K> {
+    work: Vec<Work<K>>,
+    /// The stores for replicas that it may read from or write to, and those for shards.
+    stores: StoreSet,
+    shard_stores: StoreSet,
+}
+
+/// The flows by their rank, and then by the store to which their copies go.
+type Flows<K> = BTreeMap<RepairRank, BTreeMap<Option<u8>, Flow<K>>>;
+
+/// The state that the flows of one rebuild share.
+struct Pass<'a> {
+    budget: &'a RebuildBudget,
+    progress: RefCell<&'a mut dyn FnMut(u64, u64)>,
+    done_bytes: Cell<u64>,
+    total_bytes: Cell<u64>,
+    copies: Cell<u64>,
+    /// The number of copies between two checkpoints.
+    batch_copies: u64,
+    /// The [bits](Work::store_bit) of the stores that have run out of space.
+    full: Cell<u128>,
+    /// The first error. The pass continues after it, because the remaining replicas may go to other devices.
+    error: RefCell<Option<LaneError>>,
+}
+
+impl Pass<'_> {
+    /// Records the result of `work`. Returns true if it has completed a batch.
+    fn record<K: Chunk>(&self, work: &Work<K>, copied: Result<bool, LaneError>) -> bool {
+        let is_copied = copied == Ok(true);
+        if is_copied {
+            self.copies.update(|copies| copies + 1);
+            self.done_bytes.update(|bytes| bytes + work.bytes());
+        } else {
+            self.total_bytes.update(|bytes| bytes - work.bytes());
+        }
+        match copied {
+            Ok(_) | Err(LaneError::Full) => {}
+            Err(error) => _ = self.error.borrow_mut().get_or_insert(error),
+        }
+        (self.progress.borrow_mut())(self.done_bytes.get(), self.total_bytes.get());
+        is_copied && self.copies.get().is_multiple_of(self.batch_copies)
     }
 }
 
@@ -134,91 +187,164 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         if !segments.stripes().is_empty() || segments.stripes().has_leaving_chunks() {
             self.shards.refresh_stores(true).await;
         }
-        let replicas = self.to_rebuild().await.into_iter();
-        let shards =
-            self.shards.shards_to_rebuild().await.into_iter().map(|(rank, it)| (rank, Work::Shard(it)));
-        // Replicas come first within a rank: they include the maps, without which no stripe can be read.
-        let (mut by_rank, total) = (BTreeMap::<_, Vec<_>>::new(), Cell::new(0));
-        for (at, (rank, work)) in replicas.chain(shards).enumerate() {
-            total.update(|total| total + work.bytes());
-            by_rank.entry(rank).or_default().push(work);
-            pace(at, segments.slice_items()).await;
+        let (flows, total_bytes) = self.flows().await;
+        let (done_bytes, copies, full, error) = Default::default();
+        let pass = Pass {
+            budget,
+            progress: RefCell::new(progress),
+            done_bytes,
+            total_bytes: Cell::new(total_bytes),
+            copies,
+            batch_copies: (segments.slots() / SLOTS_PER_BATCHED_COPY)
+                .clamp(BATCH_COPIES_MIN, BATCH_COPIES_MAX)
+                .into(),
+            full,
+            error,
+        };
+        for (rank, flows) in flows {
+            join(flows.into_iter().map(|(target, flow)| self.run_flow(&pass, rank, target, flow))).await;
+            self.base.check()?;
         }
-        let (queue, progress) = (RefCell::new(by_rank.into_values().flatten()), RefCell::new(progress));
-        // Streams join and pause as other lanes end and start.
-        let (streams_changed, has_ended) = (WaitList::default(), Cell::new(false));
-        let next = async |stream: usize| {
-            streams_changed.wait_until(|| has_ended.get() || stream < budget.lane_streams()).await;
-            queue.borrow_mut().next().filter(|_| !has_ended.get())
-        };
-        let (done, rebuilt_count, full) = (Cell::new(0u64), Cell::new(0u64), Cell::new(0u128));
-        let batch_copies =
-            (segments.slots() / SLOTS_PER_BATCHED_COPY).clamp(BATCH_COPIES_MIN, BATCH_COPIES_MAX);
-        let copy_all = async |stream| {
-            let mut result: Result<(), LaneError> = Ok(());
-            while let Some(work) = next(stream).await {
-                streams_changed.notify();
-                let store_bit = work.store_bit(segments.stripes());
-                let is_full = || full.get() & store_bit != 0;
-                // The slots that are reserved for the lane do not count as free.
-                let may_wait = !self.reservation.is_active();
-                if let (Work::Replica(replica), false) = (&work, is_full())
-                    && may_wait
-                {
-                    self.space.wait_for_rebuild_space(replica.store_number).await;
-                }
-                let copied = match &work {
-                    _ if is_full() => Ok(false),
-                    Work::Replica(replica) => self.move_replica(*replica, budget).await,
-                    Work::Surplus { segment, .. } => self.repair.drop_surplus(*segment, budget).await,
-                    Work::Shard(shard) => self.shards.rebuild_shard(shard, budget).await,
-                };
-                let bytes = work.bytes();
-                let is_copied = copied == Ok(true);
-                if is_copied {
-                    rebuilt_count.set(rebuilt_count.get() + 1);
-                    done.set(done.get() + bytes);
-                } else {
-                    total.set(total.get() - bytes);
-                }
-                // Continue after an error: the remaining replicas may go to other devices.
-                match copied {
-                    Ok(_) => {}
-                    Err(LaneError::Full) => full.set(full.get() | store_bit),
-                    Err(error) => result = result.and(Err(error)),
-                }
-                (progress.borrow_mut())(done.get(), total.get());
-                if is_copied && rebuilt_count.get().is_multiple_of(batch_copies.into()) {
-                    // If this checkpoint fails, the one at the end reports why.
-                    let _ = self.requests.execute_optional(Request::Log).await;
-                }
-                self.base.check()?;
-                yield_now().await;
-            }
-            result
-        };
-        let run_stream = async |stream| {
-            let result = copy_all(stream).await;
-            has_ended.set(true);
-            streams_changed.notify();
-            result
-        };
-        let copied = join((0..STREAMS_MAX).map(&run_stream)).await.into_iter().collect::<Result<(), _>>();
-        if copied.is_err() {
+        if let Some(error) = pass.error.take() {
             self.requests.submit_copies();
+            return Err(error);
         }
-        copied?;
         self.drop_useless_stores().await;
         self.requests.commit_copies().await?;
         if self.awaits_commit_to_vacate() {
             self.requests.execute_optional(Request::Log).await?;
         }
-        if full.get() == 0 { Ok(rebuilt_count.get()) } else { Err(LaneError::Full) }
+        if pass.full.get() == 0 { Ok(pass.copies.get()) } else { Err(LaneError::Full) }
+    }
+
+    /// Returns all work that is possible now, and its size in bytes.
+    async fn flows(&self) -> (Flows<C::Chunk>, u64) {
+        let segments = &self.base.segments;
+        let replicas = self.to_rebuild().await.into_iter();
+        let shards =
+            self.shards.shards_to_rebuild().await.into_iter().map(|(rank, it)| (rank, Work::Shard(it)));
+        let (mut flows, mut total_bytes) = (Flows::new(), 0);
+        for (at, (rank, work)) in replicas.chain(shards).enumerate() {
+            let (target, stores, shard_stores) = match &work {
+                Work::Replica(MissingReplica { segment, store_number, .. }) => {
+                    let stores = segments.stores_of(*segment).with(StoreSet::single(*store_number));
+                    (Some(*store_number), stores, StoreSet::EMPTY)
+                }
+                Work::Surplus { segment, .. } => (None, segments.copyset_of(*segment), StoreSet::EMPTY),
+                Work::Shard((stripe, index)) => {
+                    let sources =
+                        stripe.indexes().filter_map(|it| stripe.shard(it)).filter(Shard::is_healthy);
+                    let target = segments.stripes().target_of(stripe, *index);
+                    (None, StoreSet::EMPTY, sources.map(|it| it.id.ordinal).chain(target).collect())
+                }
+            };
+            let of_rank = flows.entry(RepairRank::of(rank)).or_default();
+            let flow = of_rank.entry(target).or_insert(Flow { work: Vec::new(), stores, shard_stores });
+            total_bytes += work.bytes();
+            (flow.stores, flow.shard_stores) =
+                (flow.stores.with(stores), flow.shard_stores.with(shard_stores));
+            flow.work.push(work);
+            pace(at, segments.slice_items()).await;
+        }
+        (flows, total_bytes)
+    }
+
+    /// Does the work of `flow`, whose copies go to the store `target`, unless the lane stops first.
+    async fn run_flow(&self, pass: &Pass<'_>, rank: RepairRank, target: Option<u8>, flow: Flow<C::Chunk>) {
+        let segments = &self.base.segments;
+        let queue = target.map_or(Queue::Owner, |at| Queue::Target {
+            node: segments.node_of(StoreKind::Replicas, at).unwrap_or(u64::MAX),
+            devices: segments.store(at).device_count(),
+        });
+        let streams = pass.budget.streams_of(queue).min(flow.work.len());
+        let (works, changed) = (RefCell::new(flow.work.into_iter()), WaitList::default());
+        // Streams that wait for a checkpoint do not count as busy. They may wait for long, and must not hold up other lanes.
+        let (is_outranked, busy_streams) = (Cell::new(true), Cell::new(0_usize));
+        let announce = async {
+            loop {
+                changed.wait_until(|| busy_streams.get() > 0).await;
+                is_outranked.set(!self.announce(rank, flow.stores, flow.shard_stores).await);
+                pass.budget.note_activity();
+                changed.notify();
+                self.base.sleep(ANNOUNCEMENT_INTERVAL).await;
+            }
+        };
+        let take_turn = async || loop {
+            changed.wait_until(|| !is_outranked.get()).await;
+            let permit = pass.budget.admit(queue, rank).await;
+            if !is_outranked.get() {
+                return permit;
+            }
+        };
+        let next = || works.borrow_mut().next().filter(|_| self.base.check().is_ok());
+        let run_stream = async |_: usize| {
+            while let Some(work) = next() {
+                busy_streams.update(|count| count + 1);
+                changed.notify();
+                let stopped = self.base.wait_until(|| self.base.check().is_err());
+                let Some(permit) = with_deadline(stopped, take_turn()).await else { return };
+                let copied = self.perform(pass, rank, &work).await;
+                drop(permit);
+                busy_streams.update(|count| count - 1);
+                if pass.record(&work, copied) {
+                    // If this checkpoint fails, the one at the end reports why.
+                    let _ = self.requests.execute_optional(Request::Log).await;
+                }
+                yield_now().await;
+            }
+        };
+        with_deadline(announce, join((0..streams).map(&run_stream))).await;
+    }
+
+    /// Announces a flow of `rank` to the nodes of its stores. Returns false if one of them has a more urgent flow.
+    async fn announce(&self, rank: RepairRank, stores: StoreSet, shard_stores: StoreSet) -> bool {
+        let (segments, layout) = (&self.base.segments, self.base.segments.layout());
+        let of_replicas =
+            stores.and(segments.all()).without(segments.absent()).iter().map(|at| segments.store(at));
+        let records = layout.shard_stores.iter().filter(|it| shard_stores.contains(it.number));
+        let of_shards = records.filter_map(|record| segments.stripes().known_store(record));
+        let ask = |store: C| async move {
+            within(&self.base.env, ANNOUNCEMENT_INTERVAL, store.announce_repair(self.base.id, rank)).await
+        };
+        !join(of_replicas.chain(of_shards).map(ask)).await.contains(&Some(false))
+    }
+
+    /// Performs `work`, unless its store is full. Returns true if it has changed a list.
+    async fn perform(
+        &self,
+        pass: &Pass<'_>,
+        rank: RepairRank,
+        work: &Work<C::Chunk>,
+    ) -> Result<bool, LaneError> {
+        let store_bit = work.store_bit(self.base.segments.stripes());
+        let is_full = || pass.full.get() & store_bit != 0;
+        // The slots that are reserved for the lane do not count as free.
+        if let Work::Replica(replica) = work
+            && !is_full()
+            && !self.reservation.is_active()
+        {
+            self.space.wait_for_rebuild_space(replica.store_number).await;
+        }
+        let copied = match work {
+            _ if is_full() => Ok(false),
+            Work::Replica(replica) => self.move_replica(*replica, rank, pass.budget).await,
+            Work::Surplus { segment, .. } => self.repair.drop_surplus(*segment, pass.budget).await,
+            Work::Shard(shard) => self.shards.rebuild_shard(shard, pass.budget).await,
+        };
+        if copied == Err(LaneError::Full) {
+            pass.full.update(|full| full | store_bit);
+        }
+        copied
     }
 
     /// Makes a copy, and drops the surplus chunks of its segment if that was the last copy. Returns true if it has made it.
-    async fn move_replica(&self, replica: MissingReplica, budget: &RebuildBudget) -> Result<bool, LaneError> {
-        let is_copied = self.repair.copy_replica(replica, budget).await?;
+    async fn move_replica(
+        &self,
+        replica: MissingReplica,
+        rank: RepairRank,
+        budget: &RebuildBudget,
+    ) -> Result<bool, LaneError> {
+        let is_copied = self.repair.copy_replica(replica, rank, budget).await?;
         if is_copied && self.base.segments.may_drop_surplus(replica.segment) {
             self.repair.drop_surplus(replica.segment, budget).await?;
         }

@@ -1,7 +1,8 @@
 //! Replica repair: replaces the replicas that are corrupt or missing by copies, and seals those that have missed their seal.
 //!
-//! Chunks are append-only, so a replica is written again in full, to a chunk with a new creation number. Each record or
-//! batch is taken from any chunk in which its checksums verify. The copy enters the segment's list once it is sealed. It
+//! Chunks are append-only, so a replica is written again in full, to a chunk with a new creation number. A rebuild
+//! [copies](crate::lane::copy) it from one other replica. If that fails, each record or batch is taken from any chunk in which
+//! its checksums verify. The copy enters the segment's list once it is sealed. It
 //! counts from the commit of the next checkpoint on, and only then is the old chunk deleted. A crash before that commit
 //! leaves a chunk that nothing lists.
 //!
@@ -12,25 +13,25 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ashlar_codec::DataChecksum;
+use ashlar_codec::data_checksum;
 use ashlar_env::Env;
-use ashlar_env::buf::{Buf, CLASS_BYTES, PoolPlan};
 use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
 
-use crate::chunks::{Chunk, Chunks, Seal, StoreError, timeout_error};
-use crate::ids::{ChunkId, SegmentId, SegmentKind, StoreSet};
+use crate::chunks::{Chunks, CopyError, CopySpec, RepairRank, Seal, StoreError, Verification, timeout_error};
+use crate::ids::{ChunkId, REPLICAS_MAX, SegmentId, SegmentKind, StoreSet};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::committer::Committer;
+use crate::lane::copy::Copier;
 use crate::lane::erasure::repair::ShardRepair;
 use crate::lane::findings::Findings;
-use crate::lane::io::join_two;
-use crate::lane::pacing::rebuild_budget::{Direction, RebuildBudget};
+use crate::lane::pacing::rebuild_budget::{Queue, RebuildBudget};
 use crate::lane::pools::Pools;
 use crate::lane::requests::{Request, Requests};
-use crate::lane::segment_reader::{SegmentReader, StreamVerifier};
+use crate::lane::segment_reader::SegmentReader;
+use crate::segment::Replica;
 
 /// Releases a claimed replica when it is dropped.
 struct Claim<'a>(&'a RefCell<BTreeSet<(SegmentId, u8)>>, (SegmentId, u8));
@@ -43,11 +44,20 @@ impl Drop for Claim<'_> {
 
 /// Where the contents of a rebuilt replica come from.
 #[derive(Clone, Copy)]
-pub(super) enum Source<'a> {
-    /// The first replica in read order, streamed within a budget.
-    Nearest(&'a RebuildBudget),
+enum Source<'a> {
+    /// One other replica, from device to device.
+    Replica(Verification, RepairRank, &'a RebuildBudget),
     /// The verified contents of the whole segment.
     Assembled(&'a [u8]),
+}
+
+/// The result of an attempt to replace a replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    Listed,
+    /// The next attempt takes another source, or goes through this node.
+    SourceUnreachable,
+    NotListed,
 }
 
 /// A replica to rebuild.
@@ -63,6 +73,7 @@ pub(super) struct MissingReplica {
 pub(crate) struct Repair<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
     pools: Rc<Pools>,
+    copier: Rc<Copier<E, C>>,
     requests: Rc<Requests<E, C>>,
     findings: Rc<Findings<E, C>>,
     committer: Rc<Committer<E, C>>,
@@ -79,6 +90,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     pub(crate) fn new(
         base: &Rc<Base<E, C>>,
         pools: &Rc<Pools>,
+        copier: &Rc<Copier<E, C>>,
         requests: &Rc<Requests<E, C>>,
         findings: &Rc<Findings<E, C>>,
         committer: &Rc<Committer<E, C>>,
@@ -89,6 +101,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         Self {
             base: Rc::clone(base),
             pools: Rc::clone(pools),
+            copier: Rc::clone(copier),
             requests: Rc::clone(requests),
             findings: Rc::clone(findings),
             committer: Rc::clone(committer),
@@ -264,27 +277,27 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             return Ok(false);
         };
         assert_eq!(bytes.len(), len as usize, "a replica is sealed at the length of its contents");
-        self.replace_replica(what, Source::Assembled(&bytes)).await
+        Ok(self.replace_replica(what, Source::Assembled(&bytes)).await? == Attempt::Listed)
     }
 
-    /// Writes a copy from `source`, and lists it in place of the old chunk. Returns true if it has done so.
-    async fn replace_replica(&self, what: MissingReplica, source: Source<'_>) -> Result<bool, LaneError> {
+    /// Writes a copy from `source`, and lists it in place of the old chunk.
+    async fn replace_replica(&self, what: MissingReplica, source: Source<'_>) -> Result<Attempt, LaneError> {
         let segments = &self.base.segments;
         let MissingReplica { segment, kind, store_number, .. } = what;
         let may_write =
             !self.is_in_run(what) && segments.regular().with(segments.spares()).contains(store_number);
         let Some(_claim) = self.claim(segment, store_number).filter(|_| may_write) else {
-            return Ok(false);
+            return Ok(Attempt::NotListed);
         };
         // Keeps a concurrent sweep from deleting the copy, which is not listed yet.
         let _creation = segments.begin_creation(segment, StoreSet::single(store_number));
-        let Some(creation) = self.base.new_creation(segment) else { return Ok(false) };
+        let Some(creation) = self.base.new_creation(segment) else { return Ok(Attempt::NotListed) };
         let id = ChunkId { creation, ..segments.chunk_id(segment, kind, store_number) };
         let written = self.write_copy(what, id, source).await;
         // Compaction or encoding may have freed the segment, and deleted the copy with it.
         let is_needed = self.base.sealed_at(segment).is_some() && segments.contains(segment);
         let outcome = match written {
-            Ok(Some(chunk)) if is_needed => {
+            Ok(chunk) if is_needed => {
                 let old = segments.listed_id(segment, store_number);
                 segments.list_copy(id, chunk);
                 if let Some(old) = old.filter(|_| self.base.config.planted.sweep_before_commit()) {
@@ -293,13 +306,20 @@ impl<E: Env, C: Chunks> Repair<E, C> {
                 self.findings.include(segment);
                 self.findings.forget_corruptions(segment, store_number);
                 self.findings.count_repaired();
-                return Ok(true);
+                return Ok(Attempt::Listed);
             }
-            Err(fenced @ StoreError::Fenced { .. }) => return Err(self.base.fail(fenced.into())),
-            Ok(_) | Err(StoreError::Exists | StoreError::NotFound | StoreError::NoDevice) => Ok(false),
-            Err(_) if !is_needed => Ok(false),
-            Err(StoreError::Full) => Err(LaneError::Full),
-            Err(error) => {
+            Err(CopyError::Target(fenced @ StoreError::Fenced { .. })) => {
+                return Err(self.base.fail(fenced.into()));
+            }
+            Ok(_)
+            | Err(
+                CopyError::NotIntact
+                | CopyError::Target(StoreError::Exists | StoreError::NotFound | StoreError::NoDevice),
+            ) => Ok(Attempt::NotListed),
+            Err(_) if !is_needed => Ok(Attempt::NotListed),
+            Err(CopyError::SourceUnreachable) => Ok(Attempt::SourceUnreachable),
+            Err(CopyError::Target(StoreError::Full)) => Err(LaneError::Full),
+            Err(CopyError::Target(error)) => {
                 if error.is_device_error() {
                     segments.suspend(StoreSet::single(store_number));
                 }
@@ -313,45 +333,43 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         outcome
     }
 
-    /// Writes and seals chunk `id`. Returns `None`, and leaves the chunk open, if `source` or the copy is not intact.
+    /// Writes and seals chunk `id`. After an error, the chunk may exist and is open.
     async fn write_copy(
         &self,
         what: MissingReplica,
         id: ChunkId,
         source: Source<'_>,
-    ) -> Result<Option<C::Chunk>, StoreError> {
+    ) -> Result<C::Chunk, CopyError> {
         let segments = &self.base.segments;
-        let store_number = what.store_number;
-        let secret = segments.secret(what.segment).ok_or(StoreError::NotFound)?;
+        let MissingReplica { segment, kind, len: length, store_number } = what;
+        let secret = segments.secret(segment).ok_or(StoreError::NotFound)?;
         let chunk =
             segments.with_timeout(segments.store(store_number).create(id, self.base.epoch, secret)).await?;
         if self.base.config.planted.list_before_copy() {
-            return Ok(Some(chunk));
+            return Ok(chunk);
         }
         // A drain must not trade a good replica, possibly the only one, for a copy that its new device has corrupted.
-        let mut written =
-            segments.leaving_replicas(what.segment).contains(store_number).then(DataChecksum::default);
-        let mut note_written = |piece: &[u8]| written.iter_mut().for_each(|checksum| checksum.update(piece));
+        let reads_back = segments.leaving_replicas(segment).contains(store_number);
         match source {
-            Source::Assembled(bytes) => {
-                note_written(bytes);
-                segments
-                    .append_all(self.pools.device(), &chunk, self.base.epoch, Some(what.segment), 0, bytes)
-                    .await?
+            Source::Replica(verification, rank, budget) => {
+                let (target, sources) =
+                    (Replica { store_number, chunk: chunk.clone() }, segments.copy_sources(segment));
+                let spec = CopySpec { length, verification, reads_back, rank };
+                self.copier.fill(&target, kind, &sources, spec, budget).await?;
             }
-            Source::Nearest(budget) => {
-                if !self.stream_replica(what, &chunk, budget, &mut note_written).await? {
-                    return Ok(None);
+            Source::Assembled(bytes) => {
+                segments
+                    .append_all(self.pools.device(), &chunk, self.base.epoch, Some(segment), 0, bytes)
+                    .await?;
+                if reads_back
+                    && segments.read_back(&chunk, Some(segment), length).await? != data_checksum(0, bytes)
+                {
+                    return Err(CopyError::NotIntact);
                 }
             }
         }
-        if let Some(written) = written
-            && segments.read_back(&chunk, Some(what.segment), what.len).await? != written.value()
-        {
-            return Ok(None);
-        }
-        segments.seal_chunk(store_number, &chunk, Seal { length: what.len }).await?;
-        Ok(Some(chunk))
+        segments.seal_chunk(store_number, &chunk, Seal { length }).await?;
+        Ok(chunk)
     }
 
     /// Takes the surplus chunks off the list of the sealed `segment`, if each store of its copyset has a replica. Returns true
@@ -396,14 +414,16 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         Ok(may_drop)
     }
 
-    /// Rebuilds a replica, by streaming if possible. Returns true if it was rebuilt.
+    /// Rebuilds a replica, from device to device if possible. Returns true if it was rebuilt.
     pub(super) async fn copy_replica(
         &self,
         what: MissingReplica,
+        rank: RepairRank,
         budget: &RebuildBudget,
     ) -> Result<bool, LaneError> {
+        let is_missing = || self.base.segments.missing_replicas(what.segment).contains(what.store_number);
         // Check again: the intended device may have become unresponsive.
-        if !self.base.segments.missing_replicas(what.segment).contains(what.store_number) {
+        if !is_missing() {
             return Ok(false);
         }
         // A chunk that has only missed its seal needs no copy, unless it must move.
@@ -414,69 +434,23 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         if self.is_in_run(what) {
             return Ok(false);
         }
-        if self.replace_replica(what, Source::Nearest(budget)).await? {
-            return Ok(true);
+        if let Some(verification) = self.base.segments.verification(what.segment) {
+            // One attempt for each other replica, and then one through this node.
+            for _ in 0..REPLICAS_MAX {
+                match self.replace_replica(what, Source::Replica(verification, rank, budget)).await? {
+                    Attempt::Listed => return Ok(true),
+                    Attempt::SourceUnreachable if is_missing() => {}
+                    Attempt::SourceUnreachable | Attempt::NotListed => break,
+                }
+            }
         }
-        if !self.base.segments.missing_replicas(what.segment).contains(what.store_number) {
+        if !is_missing() {
             return Ok(false);
         }
         self.base.check()?;
+        let _permit = budget.admit(Queue::Owner, rank).await;
         budget.acquire(&self.base.env, what.len).await;
         self.rebuild_replica(what).await
-    }
-
-    /// Appends the segment's first replica in read order to `target`, reading each piece while the previous
-    /// one is written. Passes the plaintext to `observe`. Returns false if that replica is unreadable or corrupt, or the
-    /// lane has stopped.
-    async fn stream_replica(
-        &self,
-        what: MissingReplica,
-        target: &C::Chunk,
-        budget: &RebuildBudget,
-        observe: &mut dyn FnMut(&[u8]),
-    ) -> Result<bool, StoreError> {
-        let (segments, MissingReplica { segment, len, .. }) = (&self.base.segments, what);
-        let Some(source) = segments.store_number_of(segment, 0) else { return Ok(false) };
-        // A slow target must not hold the lane's buffers, which compaction needs.
-        let buffers = self.base.env.pool(PoolPlan { limits: [2; CLASS_BYTES.len()] });
-        let env = &self.base.env;
-        let read = async |offset: u32| {
-            let bytes =
-                (len - offset).min(budget.piece_bytes() as u32).next_multiple_of(segments.align_bytes());
-            budget.acquire(env, bytes).await;
-            let device = segments.chunk_on(segment, source).and_then(|chunk| chunk.device());
-            let buf = buffers.alloc(bytes as usize).await;
-            let read = async {
-                let read = segments.read_replica(segment, source, offset, buf);
-                segments.read_unless_unresponsive(segment, source, read).await
-            };
-            budget.paced(env, (device, Direction::Read), bytes as usize, read).await?.ok()
-        };
-        let append = async |piece: Option<(u32, Buf)>| {
-            let Some((offset, piece)) = piece else { return Ok(()) };
-            let bytes = piece.len();
-            let append =
-                async { segments.with_timeout(target.append(self.base.epoch, offset, &[piece])).await };
-            budget.paced(env, (target.device(), Direction::Write), bytes, append).await
-        };
-        let mut verifier = StreamVerifier::new(&self.segment_reader, target.secret(), what.kind, len);
-        let (mut offset, mut previous) = (0, None);
-        while offset < len {
-            let (appended, piece) = join_two(append(previous.take()), read(offset)).await;
-            appended?;
-            let Some(mut piece) = piece.filter(|piece| verifier.verify(piece) && self.base.check().is_ok())
-            else {
-                return Ok(false);
-            };
-            observe(&piece[..piece.len().min((len - offset) as usize)]);
-            segments.cipher().encrypt(segment, offset, &mut piece);
-            let start = offset;
-            offset += piece.len() as u32;
-            previous = Some((start, piece.freeze()));
-            yield_now().await;
-        }
-        append(previous).await?;
-        Ok(verifier.is_complete())
     }
 
     /// Has the store verify and repair the slot header of a sealed replica. Returns false if it cannot. The header of

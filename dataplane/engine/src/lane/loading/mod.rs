@@ -204,6 +204,7 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
             // Only the segments that the replay has read are registered already, with the lists of their runs.
             // If no chunk is found, the reads of this segment fail, and the rest of the group stays available.
             segments.register(id, kind, sealed, entry.chunks.clone());
+            segments.set_ciphertext_checksum(id, entry.checksum);
         }
         let location =
             entry.targets.clone().map_or(Location::OwnChunks, |targets| Location::Relocated { targets });

@@ -1,7 +1,10 @@
-//! The share of each device, and of the network, that the rebuilds of a node may use together.
+//! The share of each device, and of the network, that the copies of a node may use together. Those are the pulls that the
+//! node executes for any owner, and the copies that it makes as an owner.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use ashlar_env::buf::MAX_BYTES;
@@ -9,6 +12,7 @@ use ashlar_env::{Clock, Instant};
 use uuid::Uuid;
 
 use super::pace::Pace;
+use crate::chunks::RepairRank;
 
 /// The size of a paced I/O, in bytes. A host's I/O may have to wait for one.
 const PIECE_BYTES: usize = 256 << 10;
@@ -18,10 +22,25 @@ const STREAMS_PER_DEVICE: usize = 3;
 
 /// The bounds of that number for the whole node. Each stream holds 2 pieces in memory, or a whole shard.
 const STREAMS_MIN: usize = 8;
-pub(crate) const STREAMS_MAX: usize = 64;
+const STREAMS_MAX: usize = 64;
 
-/// The fewest streams of a running lane.
-const LANE_STREAMS_MIN: usize = 2;
+/// The number of streams for each lane that is being rebuilt.
+const STREAMS_PER_LANE: usize = 2;
+
+/// The copies that take turns, most urgent first. A copy enters these queues only in this order, so the waits form no cycle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Queue {
+    /// The copies that the lanes of this node have in flight to one node.
+    Target {
+        node: u64,
+        /// The number of devices of that node.
+        devices: usize,
+    },
+    /// The work for which this node holds a whole segment or shard, as the owner of its lane.
+    Owner,
+    /// The copies whose pieces pass through this node.
+    Stream,
+}
 
 /// The direction of an I/O. Reads and writes of a device are paced separately, because their latencies differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,7 +49,7 @@ pub(crate) enum Direction {
     Write,
 }
 
-/// The limits of a node's rebuilds. Clones share them, also across reactors. The default limits nothing.
+/// The limits of a node's copies. Clones share them, also across reactors. The default limits nothing.
 ///
 /// Each device gets about one I/O at a time, and fewer while it is slow to respond. The throughput therefore grows with
 /// the number of devices, and yields to the hosts and to the rebuilds of other nodes.
@@ -41,11 +60,71 @@ pub struct RebuildBudget(Option<Arc<Mutex<Limits>>>);
 struct Limits {
     bytes_per_second: u64,
     bandwidth: Turns,
-    granted_bytes: u64,
-    /// The number of streams of the node, and the number of lanes that share them.
+    activity: u64,
+    /// The number of streams of the node.
     streams: usize,
-    lanes: usize,
+    queues: BTreeMap<Queue, Admission>,
+    last_ticket: u64,
     devices: BTreeMap<(Option<Uuid>, Direction), Device>,
+}
+
+/// The copies of one [`Queue`].
+#[derive(Debug, Default)]
+struct Admission {
+    running: usize,
+    /// By rank, and then by the order of arrival.
+    waiting: BTreeMap<(RepairRank, u64), Waker>,
+}
+
+/// A place in a [`Queue`], and then the right to run. Dropping it lets the next copy run.
+pub(crate) struct Permit<'a> {
+    budget: &'a RebuildBudget,
+    queue: Queue,
+    ticket: (RepairRank, u64),
+    is_running: bool,
+}
+
+impl Permit<'_> {
+    /// Lets the copy run if it is the first in its queue and the queue has room. Otherwise registers `waker`.
+    fn try_run(&mut self, waker: &Waker) -> bool {
+        let admit = |limits: &mut Limits| {
+            let streams = limits.streams_of(self.queue);
+            let admission = limits.queues.entry(self.queue).or_default();
+            admission.waiting.remove(&self.ticket);
+            let is_first = admission.waiting.keys().next().is_none_or(|first| *first > self.ticket);
+            if !is_first || admission.running >= streams {
+                admission.waiting.insert(self.ticket, waker.clone());
+                return None;
+            }
+            admission.running += 1;
+            Some(admission.waiting.values().next().filter(|_| admission.running < streams).cloned())
+        };
+        let Some(next) = self.budget.with(admit).unwrap_or(Some(None)) else { return false };
+        next.into_iter().for_each(Waker::wake);
+        self.is_running = true;
+        true
+    }
+}
+
+impl Drop for Permit<'_> {
+    fn drop(&mut self) {
+        let leave = |limits: &mut Limits| {
+            let admission = limits.queues.get_mut(&self.queue)?;
+            admission.running -= usize::from(self.is_running);
+            admission.waiting.remove(&self.ticket);
+            admission.waiting.values().next().cloned()
+        };
+        self.budget.with(leave).flatten().into_iter().for_each(Waker::wake);
+    }
+}
+
+impl Limits {
+    fn streams_of(&self, queue: Queue) -> usize {
+        match queue {
+            Queue::Target { devices, .. } => RebuildBudget::streams_for(devices),
+            Queue::Owner | Queue::Stream => self.streams,
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -99,24 +178,36 @@ impl RebuildBudget {
     /// Returns the number of lanes that may be rebuilt at a time.
     #[must_use]
     pub fn lanes_max(&self) -> usize {
-        self.with(|limits| limits.streams).unwrap_or(STREAMS_MIN) / LANE_STREAMS_MIN
+        self.with(|limits| limits.streams).unwrap_or(STREAMS_MIN) / STREAMS_PER_LANE
     }
 
-    /// Sets the number of lanes that are being rebuilt.
-    pub fn set_lanes(&self, count: usize) {
-        self.with(|limits| limits.lanes = count);
-    }
-
-    /// Returns the bytes that have been granted so far.
+    /// Returns a number that increases for as long as a lane of this node copies, or waits for more urgent copies. Both end by
+    /// themselves.
     #[must_use]
-    pub fn granted_bytes(&self) -> u64 {
-        self.with(|limits| limits.granted_bytes).unwrap_or(0)
+    pub fn activity(&self) -> u64 {
+        self.with(|limits| limits.activity).unwrap_or(0)
     }
 
-    /// Returns the number of chunks that one lane may copy at a time.
-    pub(crate) fn lane_streams(&self) -> usize {
-        let share = self.with(|limits| limits.streams / limits.lanes.max(1));
-        share.unwrap_or(STREAMS_MIN / 2).max(LANE_STREAMS_MIN)
+    /// Increases [`Self::activity`].
+    pub(crate) fn note_activity(&self) {
+        self.with(|limits| limits.activity += 1);
+    }
+
+    /// Returns the number of copies that run at a time in `queue`. Without limits, that number applies to each lane.
+    pub(crate) fn streams_of(&self, queue: Queue) -> usize {
+        self.with(|limits| limits.streams_of(queue)).unwrap_or(STREAMS_MIN / 2)
+    }
+
+    /// Waits until a copy of `rank` may run in `queue`.
+    pub(crate) async fn admit(&self, queue: Queue, rank: RepairRank) -> Permit<'_> {
+        let take_ticket = |limits: &mut Limits| {
+            limits.last_ticket += 1;
+            limits.last_ticket
+        };
+        let ticket = (rank, self.with(take_ticket).unwrap_or(0));
+        let mut permit = Permit { budget: self, queue, ticket, is_running: false };
+        poll_fn(|cx| if permit.try_run(cx.waker()) { Poll::Ready(()) } else { Poll::Pending }).await;
+        permit
     }
 
     /// Returns the maximum size of one I/O, in bytes.
@@ -131,7 +222,6 @@ impl RebuildBudget {
             Some(limits.bandwidth.take(clock.now(), Duration::from_nanos(nanos)))
         };
         wait_until(clock, self.with(take).flatten()).await;
-        self.with(|limits| limits.granted_bytes += u64::from(bytes));
     }
 
     /// Runs `io`, which transfers `bytes` and must not have started yet, when `device` has its next turn.
@@ -165,5 +255,32 @@ impl RebuildBudget {
 async fn wait_until(clock: &impl Clock, start: Option<Instant>) {
     if let Some(start) = start.filter(|start| *start > clock.now()) {
         clock.sleep_until(start).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Context;
+
+    use super::*;
+
+    #[test]
+    fn the_most_urgent_copy_takes_the_place_of_one_that_has_ended() {
+        let (budget, cx) = (RebuildBudget::new(0), &mut Context::from_waker(Waker::noop()));
+        let admit = |queue, rank| Box::pin(budget.admit(queue, RepairRank::of(rank)));
+        let mut running: Vec<_> =
+            (0..STREAMS_MIN).map(|_| admit(Queue::Stream, 4).as_mut().poll(cx)).collect();
+        assert!(running.iter().all(Poll::is_ready) && admit(Queue::Owner, 4).as_mut().poll(cx).is_ready());
+        let mut waiting = Vec::from([4, 2, 1, 2, 0].map(|rank| admit(Queue::Stream, rank)));
+        assert!(waiting.iter_mut().all(|copy| copy.as_mut().poll(cx).is_pending()));
+        // The most urgent one is cancelled.
+        waiting.pop();
+        for next in [2, 1, 1, 0] {
+            drop(running.remove(0));
+            let mut others = waiting.iter_mut().enumerate().filter(|(at, _)| *at != next);
+            assert!(others.all(|(_, copy)| copy.as_mut().poll(cx).is_pending()));
+            running.push(waiting.remove(next).as_mut().poll(cx));
+            assert!(running.iter().all(Poll::is_ready));
+        }
     }
 }

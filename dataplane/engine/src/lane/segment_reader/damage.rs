@@ -9,8 +9,9 @@ use ashlar_env::{BufPool, Env};
 
 use crate::chunks::Chunks;
 use crate::format::merge::{find_header, merge_batch, merge_record};
+use crate::format::unit::{CheckUnit, Unit};
 use crate::ids::{SegmentId, SegmentKind};
-use crate::lane::segment_reader::{PIECE_BYTES, SegmentReader, Unit};
+use crate::lane::segment_reader::{PIECE_BYTES, SegmentReader};
 use crate::log::Inventory;
 use crate::salvage::read_skipping_bad_sectors;
 

@@ -11,25 +11,14 @@ use ashlar_env::buf::BufMut;
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::Chunks;
-use crate::format::batch::{self, HEADER_BYTES};
-use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
-use crate::format::relocation_index;
-use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind, SegmentSecret};
+use crate::format::unit::{CheckUnit, Unit, UnitStream};
+use crate::ids::{SegmentId, SegmentKind, SegmentSecret};
 use crate::lane::base::Base;
 use crate::lane::findings::Findings;
 use crate::lane::pools::Pools;
 
 /// Size of each read of an assembled segment, in bytes.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
-
-/// The result of verifying a record or batch.
-pub(super) enum Unit {
-    /// It is intact, and has this many bytes.
-    Intact(usize),
-    /// At least this many bytes are needed to tell.
-    Short(usize),
-    Corrupt,
-}
 
 /// The bytes that were read from a replica beyond those requested. It reads ahead, because each
 /// read takes a round trip and most records are small.
@@ -49,76 +38,8 @@ impl ReadAhead {
     }
 }
 
-/// Returns true if `bytes` are an intact batch, with its padding, from byte `at` of the segment with `secret`.
-pub(super) fn is_valid_batch(secret: SegmentSecret, at: u32, bytes: &[u8]) -> bool {
-    let Some((_, items)) = batch::decode(bytes, secret.at(at)) else { return false };
-    if items.is_empty() {
-        // A batch without items is the relocation index.
-        return relocation_index::sources(bytes, secret, at + bytes.len() as u32).is_some();
-    }
-    items.iter().all(|item| {
-        let start = (item.position as usize * GRANULE_BYTES).checked_sub(at as usize);
-        let stored =
-            start.and_then(|start| bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES));
-        stored.is_some_and(|stored| secret.checksum_seed().checksum(stored) == item.checksum)
-    })
-}
-
-/// Verifies the records or batches of a segment that is read in consecutive pieces.
-pub(crate) struct StreamVerifier<'a, E: Env, C: Chunks> {
-    reader: &'a SegmentReader<E, C>,
-    secret: SegmentSecret,
-    kind: SegmentKind,
-    len: u32,
-    /// The length of the verified prefix, in bytes.
-    verified: u32,
-    /// The start of the record or batch that continues in the next piece. Only these bytes are copied.
-    partial: Vec<u8>,
-}
-
-impl<'a, E: Env, C: Chunks> StreamVerifier<'a, E, C> {
-    /// Creates a verifier for the sealed segment with `secret`, which has `len` bytes.
-    pub(crate) fn new(
-        reader: &'a SegmentReader<E, C>,
-        secret: SegmentSecret,
-        kind: SegmentKind,
-        len: u32,
-    ) -> Self {
-        Self { reader, secret, kind, len, verified: 0, partial: Vec::new() }
-    }
-
-    /// Returns true once the whole segment has been verified.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.verified >= self.len
-    }
-
-    /// Returns false if a record or batch that ends in `piece` is corrupt.
-    pub(crate) fn verify(&mut self, mut piece: &[u8]) -> bool {
-        let Self { secret, kind, len, .. } = *self;
-        while self.verified < len {
-            let is_in_place = self.partial.is_empty();
-            let bytes = if is_in_place { piece } else { &self.partial };
-            match self.reader.check_unit(secret, kind, self.verified..len, bytes) {
-                Unit::Corrupt => return false,
-                Unit::Short(_) if piece.is_empty() => break,
-                Unit::Short(need) => {
-                    let (more, rest) = piece.split_at((need - self.partial.len()).min(piece.len()));
-                    self.partial.extend_from_slice(more);
-                    piece = rest;
-                }
-                Unit::Intact(total) => {
-                    self.verified += total as u32;
-                    if is_in_place {
-                        piece = &piece[total..];
-                    } else {
-                        self.partial.drain(..total);
-                    }
-                }
-            }
-        }
-        true
-    }
-}
+/// Verifies a segment of a lane that is read in consecutive pieces.
+pub(crate) type StreamVerifier<'a, E, C> = UnitStream<&'a SegmentReader<E, C>>;
 
 /// Reads the records and batches of a segment from the replicas in which they are intact.
 pub(crate) struct SegmentReader<E: Env, C: Chunks> {
@@ -240,44 +161,6 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         }
     }
 
-    /// Verifies the record or batch at the start of `bytes`, which must start at byte `within.start` of the
-    /// segment with `secret` and end within that range.
-    pub(super) fn check_unit(
-        &self,
-        secret: SegmentSecret,
-        kind: SegmentKind,
-        within: Range<u32>,
-        bytes: &[u8],
-    ) -> Unit {
-        let key = secret.at(within.start);
-        let header_bytes = if kind == SegmentKind::Log { FIXED_BYTES } else { HEADER_BYTES };
-        let (total, record) = match kind {
-            _ if bytes.len() < header_bytes => (header_bytes, None),
-            SegmentKind::Log => match decode_header(bytes, key) {
-                Ok(record) => (record.total_bytes(), Some(record)),
-                Err(RecordError::Short { need }) => (need, None),
-                Err(_) => return Unit::Corrupt,
-            },
-            _ => match batch::decode_header(bytes, key) {
-                Some(batch) => (batch.header.bytes().next_multiple_of(self.base.align_bytes), None),
-                None => return Unit::Corrupt,
-            },
-        };
-        if total > within.len() {
-            return Unit::Corrupt;
-        }
-        let Some(bytes) = bytes.get(..total) else { return Unit::Short(total) };
-        let is_intact = match record {
-            Some(record) => verify_payload(&record, bytes).is_ok(),
-            None => kind != SegmentKind::Log && is_valid_batch(secret, within.start, bytes),
-        };
-        if is_intact || self.base.config.planted.repair_from_corrupt() {
-            Unit::Intact(total)
-        } else {
-            Unit::Corrupt
-        }
-    }
-
     /// Appends at least the bytes `from..end` of the replica to `bytes`.
     async fn read_at_least(
         &self,
@@ -314,5 +197,15 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
             }
         }
         Some(())
+    }
+}
+
+impl<E: Env, C: Chunks> CheckUnit for &SegmentReader<E, C> {
+    fn align_bytes(&self) -> usize {
+        self.base.align_bytes
+    }
+
+    fn accepts_corrupt_payloads(&self) -> bool {
+        self.base.config.planted.repair_from_corrupt()
     }
 }

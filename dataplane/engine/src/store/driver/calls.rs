@@ -15,9 +15,10 @@ use ashlar_env::{Disk, Env};
 
 use super::Driver;
 use super::order::{Way, Writer};
+use crate::chunks::CopyError;
 use crate::protocol::{
     BoxedFuture, IoCompletion, IoOperation, IoReply, IoRequest, PoolCompletion, PoolReply, PoolRequest,
-    Reachability, Transport,
+    PullRequest, Reachability, Transport,
 };
 
 /// A flag that is set once a request must no longer start, because its client has connected again. The requests of
@@ -232,5 +233,10 @@ impl<E: Env, D: Disk> Transport for Driver<E, D> {
 
     fn send(&self, request: PoolRequest, completion: PoolCompletion) {
         self.call_pool(request, None, |reply| completion(Ok(reply)));
+    }
+
+    /// A lane fills the chunks of its own node itself.
+    fn pull(&self, _: PullRequest) -> BoxedFuture<Result<(), CopyError>> {
+        Box::pin(ready(Err(CopyError::SourceUnreachable)))
     }
 }

@@ -10,7 +10,7 @@ use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::PoolDevice;
-use crate::chunks::{Chunk, ChunkStat, Seal, StoreError};
+use crate::chunks::{Chunk, ChunkAddress, ChunkStat, Seal, StoreError};
 use crate::ids::{ChunkId, Epoch, SegmentSecret};
 use crate::protocol::{ChunkState, GONE, IoOperation, IoReply, IoRequest};
 use crate::store::LocalChunk;
@@ -209,6 +209,10 @@ impl<E: Env, D: Disk> Chunk for PoolChunk<E, D> {
 
     fn device(&self) -> Option<Uuid> {
         Some(self.location.device())
+    }
+
+    fn address(&self) -> Option<ChunkAddress> {
+        self.state().map(|state| ChunkAddress { id: state.stat.id, place: state.place })
     }
 
     fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {

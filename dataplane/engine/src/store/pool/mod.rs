@@ -22,6 +22,7 @@ mod lane_ops;
 mod leaving;
 mod locations;
 mod placement;
+mod repairs;
 mod replica_store;
 mod reservation;
 mod timeouts;
@@ -41,8 +42,8 @@ use super::status::ChunkRecord;
 use super::table::first_of;
 use super::{Attachment, ChunkStore, Driver};
 use crate::chunks::{
-    ChunkStat, Chunks, GcResponse, Inventory, Ordinals, Reservation, Reserve, StoreError, StoreInfo,
-    revision_of,
+    ChunkStat, Chunks, GcResponse, Inventory, Ordinals, RepairRank, Reservation, Reserve, StoreError,
+    StoreInfo, revision_of,
 };
 use crate::format::store::Label;
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret, StoreSet};
@@ -56,6 +57,7 @@ use fencing::LaneFences;
 use gc_requests::GcRequests;
 use locations::ChunkLocations;
 use placement::{Candidate, FreeSlots, Pin, RecentChunks, Request, choose};
+use repairs::AnnouncedRepairs;
 pub use replica_store::ReplicaStore;
 use reservation::Reservations;
 
@@ -89,6 +91,7 @@ struct PoolInner<E, D> {
     reservations: RefCell<Reservations>,
     recent: RefCell<RecentChunks>,
     gc_requests: Rc<GcRequests>,
+    repairs: AnnouncedRepairs,
     fences: LaneFences,
     /// The ordinals that each lane was last known to have here. If unknown, all count as active.
     ordinals: RefCell<BTreeMap<LaneId, Ordinals>>,
@@ -132,6 +135,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             reservations: RefCell::default(),
             recent: RefCell::default(),
             gc_requests: Rc::default(),
+            repairs: AnnouncedRepairs::default(),
             fences: LaneFences::default(),
             ordinals: RefCell::default(),
             inventory: RefCell::default(),
@@ -604,6 +608,14 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
             free: open.map(|(info, _)| info.free).sum(),
             failed: infos().all(|(info, _)| info.failed),
         }
+    }
+
+    fn device_count(&self) -> usize {
+        self.writable_devices()
+    }
+
+    fn announce_repair(&self, lane: LaneId, rank: RepairRank) -> impl Future<Output = bool> + 'static {
+        ready(self.inner.repairs.announce(lane, rank, self.inner.env.now()))
     }
 
     fn reserve_space(

@@ -16,7 +16,8 @@ use super::placement::Pin;
 use super::reservation::max_segments;
 use super::{PlacementHint, Pool, PoolChunk, PoolInner};
 use crate::chunks::{
-    ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, Reservation, Reserve, StoreError, StoreInfo,
+    ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, RepairRank, Reservation, Reserve,
+    StoreError, StoreInfo,
 };
 use crate::ids::{
     ChunkId, CreationNumber, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret, StoreSet,
@@ -153,6 +154,14 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
 
     fn set_ordinals(&self, ordinals: &[Ordinals]) {
         self.ordinals.set(ordinals[0]);
+    }
+
+    fn device_count(&self) -> usize {
+        self.pool.device_count()
+    }
+
+    fn announce_repair(&self, lane: LaneId, rank: RepairRank) -> impl Future<Output = bool> + 'static {
+        self.pool.announce_repair(lane, rank)
     }
 
     fn reserve_space(

@@ -600,7 +600,7 @@ pub fn checkpoint() -> Checkpoint {
             chunks = ChunkList::originals(0b101);
             chunks.insert(2, CreationNumber::checked(75).unwrap());
         }
-        SegmentRecord { id, kind, targets, stripe: None, chunks, sealed, birth, live }
+        SegmentRecord { id, kind, targets, stripe: None, checksum: None, chunks, sealed, birth, live }
     };
     Checkpoint {
         lane: LANE,
@@ -841,4 +841,16 @@ fn stripe_of_a_segment() {
         ("parity stores 0 value", 63),
     ];
     assert_fields(&source.list("stripe")[0], &expected);
+}
+
+#[test]
+fn checksum_of_an_encrypted_segment() {
+    let mut record = checkpoint();
+    (record.segments[1].checksum, record.segments[1].sealed) = (Some(91), Some(90));
+    let encoded = record.encode(SECRET);
+    let values = read("checkpoint", &encoded);
+    let segment = &values.list("segments")[1];
+    assert_eq!([segment.get("relocated"), segment.get("length")], [3, 90]);
+    assert_eq!(segment.list("ciphertext")[0].get("checksum"), 91);
+    assert_eq!(Checkpoint::decode(&encoded, SECRET.at(record.offset)).unwrap().segments, record.segments);
 }

@@ -19,6 +19,7 @@ const BUGS: [(&str, Planted, Range<u64>); 6] = [
 
 const NONE: Planted = Planted {
     repair_from_corrupt: false,
+    ignore_corrupt_pull: false,
     ignore_grants: false,
     ignore_pending_grants: false,
     replace_blindly: false,

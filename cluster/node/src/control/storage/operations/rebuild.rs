@@ -1,7 +1,7 @@
 //! Rebuilds the replicas that lanes lack, and moves those on leaving stores.
 //!
-//! A node has one rebuild operation at a time, which lasts while its [`RebuildQueue`] has a lane that is due. All
-//! its lanes share one budget.
+//! A node has one rebuild operation at a time, which lasts while its [`RebuildQueue`] has a lane that is due. Its
+//! lanes share one budget, with each other and with the pulls that the node executes for other owners.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,24 +25,16 @@ use crate::control::storage::dispatch::Dispatcher;
 use crate::data::Stopped;
 use crate::platform::Platform;
 
-/// Lanes that have copied nothing for this time, plus the time for [`GRANT_BYTES_MAX`], have failed. They may be
-/// waiting for a checkpoint, and must not hold up the others.
+/// Lanes that have shown no [activity](RebuildBudget::activity) for this time have failed. They may be waiting for a
+/// checkpoint, and must not hold up the others.
 const STALL_TIME: Duration = Duration::from_secs(30);
-
-/// The most that one copy takes from the bandwidth at once: a segment that is assembled from several replicas.
-const GRANT_BYTES_MAX: u64 = 16 << 20;
-
-/// Returns the time without progress after which lanes that copy at `bytes_per_second` have failed.
-fn stall_time(bytes_per_second: u64) -> Duration {
-    STALL_TIME + Duration::from_secs(GRANT_BYTES_MAX.checked_div(bytes_per_second).unwrap_or(0))
-}
 
 /// The running operation.
 struct Run {
     operation: u64,
     /// The value of [`Rebuilder::rebuilt_bytes`] at its start.
     first_byte: u64,
-    /// The bytes that the budget had granted when that last changed or a lane started, and the time of that.
+    /// The budget's activity when that last changed or a lane started, and the time of that.
     last_progress: (u64, Instant),
     /// The running lanes. Dropping a sender preempts its lane, and sending fails it.
     jobs: BTreeMap<LaneKey, Option<oneshot::Sender<()>>>,
@@ -56,7 +48,6 @@ pub(crate) struct Rebuilder<P: Platform> {
     dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
     budget: RebuildBudget,
-    stall_time: Cell<Duration>,
     queue: RefCell<RebuildQueue>,
     run: RefCell<Option<Run>>,
     /// The bytes copied since startup.
@@ -66,24 +57,19 @@ pub(crate) struct Rebuilder<P: Platform> {
 }
 
 impl<P: Platform> Rebuilder<P> {
-    /// Creates a rebuilder that copies at most `bytes_per_second`, unless that is 0.
     pub fn new(
         env: P::Env,
         dispatcher: Rc<Dispatcher>,
         control: ControlHandle,
-        bytes_per_second: u64,
+        budget: RebuildBudget,
     ) -> Self {
         let (queue, run, rebuilt_bytes, has_changed, changed) = Default::default();
-        let budget = RebuildBudget::new(bytes_per_second);
-        let stall_time = Cell::new(stall_time(bytes_per_second));
-        Self { env, dispatcher, control, budget, stall_time, queue, run, rebuilt_bytes, has_changed, changed }
+        Self { env, dispatcher, control, budget, queue, run, rebuilt_bytes, has_changed, changed }
     }
 
     /// Changes the bandwidth, also for running rebuilds; 0 is unlimited.
     pub fn set_bandwidth(&self, bytes_per_second: u64) {
         self.budget.set_rate(bytes_per_second);
-        // Copies that were scheduled at a lower rate still wait for their turn.
-        self.stall_time.set(self.stall_time.get().max(stall_time(bytes_per_second)));
     }
 
     /// Cancels the delays after unsuccessful rebuilds of the lanes for which `is_concerned` holds, because they may
@@ -126,7 +112,7 @@ impl<P: Platform> Rebuilder<P> {
         };
         let first_byte = self.rebuilt_bytes.load(Ordering::Relaxed);
         let (last_progress, (jobs, failures)) =
-            ((self.budget.granted_bytes(), self.env.now()), Default::default());
+            ((self.budget.activity(), self.env.now()), Default::default());
         self.run.replace(Some(Run { operation, first_byte, last_progress, jobs, failures }));
         let rebuilder = Rc::clone(self);
         self.env.spawn(async move {
@@ -156,20 +142,19 @@ impl<P: Platform> Rebuilder<P> {
     fn schedule(self: &Rc<Self>) -> bool {
         let (mut queue, mut run) = (self.queue.borrow_mut(), self.run.borrow_mut());
         let Run { jobs, last_progress, .. } = run.as_mut().expect("an operation is running");
-        let (bytes, now) = (self.budget.granted_bytes(), self.env.now());
-        if bytes != last_progress.0 {
-            *last_progress = (bytes, now);
-        } else if now.since(last_progress.1) > self.stall_time.get() {
+        let (activity, now) = (self.budget.activity(), self.env.now());
+        if activity != last_progress.0 {
+            *last_progress = (activity, now);
+        } else if now.since(last_progress.1) > STALL_TIME {
             jobs.values_mut().filter_map(Option::take).for_each(|job| _ = job.send(()));
         }
         let selected = queue.select(now, self.budget.lanes_max());
-        self.budget.set_lanes(selected.len());
         jobs.iter_mut().filter(|(key, _)| !selected.contains(key)).for_each(|(_, job)| *job = None);
         for key in selected {
             let Some(done_bytes) = queue.start(key) else { continue };
             let (sender, preempted) = oneshot::channel();
             jobs.insert(key, Some(sender));
-            *last_progress = (bytes, now);
+            *last_progress = (activity, now);
             self.env.spawn(Rc::clone(self).rebuild(key, done_bytes, preempted));
         }
         !jobs.is_empty()

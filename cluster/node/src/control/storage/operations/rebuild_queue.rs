@@ -25,6 +25,10 @@ struct Entry {
     done_bytes: Arc<AtomicU64>,
     total_bytes: u64,
     is_running: bool,
+    /// The version of the layout in the last status.
+    layout_version: u64,
+    /// True if the lane has further or more urgent work than its running rebuild has found at its start.
+    is_outdated: bool,
     /// True if a rebuild has ended since the last status, which is therefore outdated.
     awaits_status: bool,
     not_before: Instant,
@@ -54,28 +58,37 @@ impl RebuildQueue {
                 done_bytes: Arc::default(),
                 total_bytes: 0,
                 is_running: false,
+                layout_version: status.layout_version,
+                is_outdated: false,
                 awaits_status: false,
                 not_before: Instant(0),
                 delay: RETRY_DELAY_MIN,
             });
             let replicas = if status.replicas_min < status.wanted { status.replicas_min } else { usize::MAX };
+            let is_more_urgent = replicas < std::mem::replace(&mut entry.replicas, replicas);
             // A repair must not inherit the delay of a conversion that waits for space.
-            if replicas < std::mem::replace(&mut entry.replicas, replicas) {
+            if is_more_urgent {
                 entry.not_before = Instant(0);
             }
+            let has_new_layout =
+                std::mem::replace(&mut entry.layout_version, status.layout_version) != status.layout_version;
+            entry.is_outdated |= entry.is_running && (is_more_urgent || has_new_layout);
             entry.total_bytes = entry.progress().done_bytes + status.rebuild_bytes;
             entry.awaits_status = false;
         }
     }
 
-    /// Returns up to `count_max` lanes that should be rebuilt now: only those with the fewest replicas, so that they get
-    /// all the bandwidth. Among these, running ones continue, and short ones come first.
+    /// Returns up to `count_max` lanes that should be rebuilt now, those with the fewest replicas first. Among equals, running
+    /// ones continue, and short ones come first. The nodes that the lanes copy from and to decide which of them copy.
+    ///
+    /// An outdated rebuild is not selected, so that it ends and starts again.
     pub fn select(&self, now: Instant, count_max: usize) -> BTreeSet<LaneKey> {
-        let due =
-            self.0.iter().filter(|(_, it)| it.is_running || (!it.awaits_status && it.not_before <= now));
-        let fewest = due.clone().map(|(_, entry)| entry.replicas).min();
-        let mut due: Vec<_> = due.filter(|(_, entry)| Some(entry.replicas) == fewest).collect();
-        due.sort_by_cached_key(|(_, entry)| (!entry.is_running, entry.progress().left_bytes()));
+        let is_due = |it: &Entry| match it.is_running {
+            true => !it.is_outdated,
+            false => !it.awaits_status && it.not_before <= now,
+        };
+        let mut due: Vec<_> = self.0.iter().filter(|(_, entry)| is_due(entry)).collect();
+        due.sort_by_cached_key(|(_, it)| (it.replicas, !it.is_running, it.progress().left_bytes()));
         due.into_iter().take(count_max).map(|(key, _)| *key).collect()
     }
 
@@ -94,7 +107,8 @@ impl RebuildQueue {
     /// Records the end of a lane's rebuild. One that was unsuccessful delays the next.
     pub fn end(&mut self, key: LaneKey, was_unsuccessful: bool, now: Instant) {
         let Some(entry) = self.0.get_mut(&key) else { return };
-        (entry.is_running, entry.awaits_status) = (false, true);
+        entry.is_running = false;
+        entry.awaits_status = !std::mem::take(&mut entry.is_outdated);
         (entry.not_before, entry.delay) = match was_unsuccessful {
             true => (now.plus(entry.delay), (entry.delay * 2).min(RETRY_DELAY_MAX)),
             false => (now, RETRY_DELAY_MIN),
@@ -133,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn endangered_lanes_preempt_all_others() {
+    fn endangered_lanes_preempt_others() {
         let mut queue = RebuildQueue::default();
         let mut work = vec![(1, 3, 50), (2, 3, 40), (3, 3, 30), (4, 3, 20), (5, 3, 10)];
         queue.update(&lanes(&work));
@@ -142,9 +156,25 @@ mod tests {
         assert_eq!(selected(&queue, 0), [1, 3, 4, 5]);
         work.extend([(6, 2, 1), (7, 1, 900), (8, 1, 900)]);
         queue.update(&lanes(&work));
-        assert_eq!(selected(&queue, 0), [7, 8]);
-        queue.update(&lanes(&work[..6]));
-        assert_eq!(selected(&queue, 0), [6]);
+        assert_eq!(selected(&queue, 0), [1, 6, 7, 8]);
+        work.push((9, 2, 1));
+        queue.update(&lanes(&work));
+        assert_eq!(selected(&queue, 0), [6, 7, 8, 9]);
+    }
+
+    #[test]
+    fn a_rebuild_starts_again_after_a_further_loss_or_a_new_layout() {
+        let mut queue = RebuildQueue::default();
+        queue.update(&lanes(&[(1, 2, 10)]));
+        for layout_version in [0, 1] {
+            queue.start(LaneKey(1)).unwrap();
+            let mut status = lanes(&[(1, 1, 10)]);
+            status.values_mut().for_each(|status| status.layout_version = layout_version);
+            queue.update(&status);
+            assert_eq!(selected(&queue, 0), [0; 0]);
+            queue.end(LaneKey(1), false, Instant(0));
+            assert_eq!(selected(&queue, 0), [1]);
+        }
     }
 
     #[test]
@@ -153,7 +183,7 @@ mod tests {
         let mut attempts = Vec::new();
         for second in 0..130 {
             queue.update(&work);
-            if selected(&queue, second) == [1] {
+            if selected(&queue, second) == [1, 2] {
                 attempts.push(second);
                 queue.start(LaneKey(1)).unwrap();
                 queue.end(LaneKey(1), true, Instant(0).plus(Duration::from_secs(second)));
@@ -162,7 +192,7 @@ mod tests {
         }
         assert_eq!(attempts, [0, 1, 3, 7, 15, 31, 63, 123]);
         queue.reset_delays(|key| key == LaneKey(1));
-        assert_eq!(selected(&queue, 130), [1]);
+        assert_eq!(selected(&queue, 130), [1, 2]);
     }
 
     #[test]

@@ -6,10 +6,11 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_engine::chunks::{CopyError, Verification};
 use ashlar_engine::ids::{ChunkId, Epoch, SegmentId};
 use ashlar_engine::protocol::{
     BoxedFuture, Detail, GONE, IoCompletion, IoOperation, IoReply, IoRequest, NoReply, PoolCompletion,
-    PoolReply, PoolRequest, Reachability, Transport,
+    PoolReply, PoolRequest, PullRequest, Reachability, Transport, one_shot,
 };
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Clock, Rng, Spawn};
@@ -33,10 +34,16 @@ pub struct Wire {
     /// The number of reads so far, and the reads, by that count, that find their store unreachable.
     pub reads: Cell<u32>,
     pub lost_reads: RefCell<Range<u32>>,
+    /// The reads of the first node from the second get no answer.
+    pub unanswered_reads: Cell<Option<(NodeId, NodeId)>>,
     /// The number of reads from another node's store so far.
     pub remote_reads: Cell<u32>,
-    /// The bytes that were sent to each node in appends.
+    /// The bytes that each node has asked for in its reads from each node.
+    pub read_bytes: RefCell<BTreeMap<(NodeId, NodeId), u64>>,
+    /// The bytes that were sent to each node in appends, or that it was asked to pull.
     pub appended: RefCell<BTreeMap<NodeId, u64>>,
+    /// True if the nodes that start from now on pull as fast as they can.
+    pub is_unpaced: Cell<bool>,
     /// The nodes that fence and list, but on which no operation on a chunk ever completes.
     pub hung: RefCell<BTreeSet<NodeId>>,
     /// The chunks that can be neither sealed nor deleted, as if one of their node's devices had failed.
@@ -46,12 +53,13 @@ pub struct Wire {
     pub reservable: RefCell<BTreeMap<NodeId, u32>>,
 }
 
-/// The transport to the pool of `node`, with the faults of `wire`.
+/// The transport of the node `from` to the pool of `node`, with the faults of `wire`.
 #[derive(Clone)]
 pub struct Faulty {
     pub env: SimEnv,
     pub wire: Rc<Wire>,
     pub auditor: Rc<Auditor>,
+    pub from: NodeId,
     pub node: NodeId,
     pub inner: Rc<dyn Transport>,
 }
@@ -122,11 +130,38 @@ impl Transport for Faulty {
             is_lost = wire.lost_reads.borrow().contains(&wire.reads.replace(wire.reads.get() + 1));
             wire.remote_reads.update(|reads| reads + u32::from(!self.is_local()));
         }
+        if let IoOperation::Read(buf) = &request.operation {
+            *wire.read_bytes.borrow_mut().entry((self.from, self.node)).or_default() += buf.len() as u64;
+            if wire.unanswered_reads.get() == Some((self.from, self.node)) {
+                return;
+            }
+        }
         if self.is_hung() || is_lost {
             self.stall(move || completion.complete(IoReply::error(GONE)));
         } else {
             self.inner.send_io(request, completion);
         }
+    }
+
+    fn pull(&self, request: PullRequest) -> BoxedFuture<Result<(), CopyError>> {
+        *self.wire.appended.borrow_mut().entry(self.node).or_default() += u64::from(request.pull.spec.length);
+        if self.is_hung() {
+            let (complete, result) = one_shot();
+            self.stall(move || complete(Err(GONE.into())));
+            return Box::pin(result);
+        }
+        let (pulled, env) = (self.inner.pull(request), self.env.clone());
+        Box::pin(async move {
+            let result = pulled.await;
+            env.marks().hit(match (&result, request.pull.spec.verification) {
+                (Ok(()), Verification::Checksum { .. }) => "pull: its checksum was verified",
+                (Ok(()), Verification::Structures { .. }) => "pull: its structures were verified",
+                (Err(CopyError::SourceUnreachable), _) => "pull: its source was unreachable",
+                (Err(CopyError::NotIntact), _) => "pull: its source was not intact",
+                (Err(CopyError::Target(_)), _) => "pull: its target failed",
+            });
+            result
+        })
     }
 
     fn send(&self, request: PoolRequest, completion: PoolCompletion) {

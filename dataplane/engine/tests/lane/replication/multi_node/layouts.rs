@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::pin::{Pin, pin};
 
 use ashlar_engine::ids::{LaneId, LaneKey};
-use ashlar_engine::lane::RebuildBudget;
 use ashlar_engine::stripe::Code;
 use ashlar_env::join::join;
 
@@ -540,7 +539,8 @@ fn a_failed_copy_spares_the_chunk_of_a_leaving_store_that_has_returned() {
         // The copies create their chunks, and then wait for the budget while their source is replaced.
         let steps = [true, false].map(async |is_rebuild| {
             if is_rebuild {
-                let _ = lane.rebuild_within(&RebuildBudget::new(4096), |_, _| {}).await;
+                cluster.process(3).budget.set_rate(4096);
+                let _ = lane.rebuild(|_, _| {}).await;
                 return BTreeSet::new();
             }
             cluster.sleep(SHORT).await;
@@ -683,9 +683,7 @@ fn a_store_whose_disks_are_on_two_nodes_needs_both_until_it_is_replaced() {
         lane.abandon().await;
         let start_with = |at: usize, disks: &[usize]| {
             cluster.world.control.restart(cluster.nodes[at]);
-            let env = cluster.world.control.env(cluster.nodes[at], 0);
-            let disks = disks.iter().map(|index| cluster.world.disk_on(*index, env.clone())).collect();
-            cluster.processes.borrow_mut()[at] = Some(Process::start(env, at, disks));
+            cluster.start_with(at, disks);
         };
         [1, 2].into_iter().for_each(|at| cluster.crash(at));
         cluster.planner().change_stores(StoreSet::single(0), |store| store.nodes.push(2));

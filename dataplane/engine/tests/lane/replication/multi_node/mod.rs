@@ -18,6 +18,7 @@ mod lists;
 mod min_replicas;
 mod planner;
 mod process;
+mod pulls;
 mod rebuild;
 mod replica_count;
 mod sites;
@@ -50,7 +51,7 @@ use self::coordinator::{Client, ControlState};
 use self::endings::Members;
 use self::faults::Wire;
 use self::planner::Planner;
-use self::process::Process;
+use self::process::{Network, Process};
 use crate::body::{Body, boxed};
 use crate::devices::faults::seeds;
 use crate::harness::faulty_disk::TestDisk;
@@ -159,9 +160,20 @@ impl Cluster {
 
     /// Starts the process of a freshly started node.
     fn start(&self, at: usize) {
+        self.start_with(at, &self.disks_of(at).collect::<Vec<_>>());
+    }
+
+    /// Starts that process with the `disks` that have these indexes in `world.disks`.
+    fn start_with(&self, at: usize, disks: &[usize]) {
         let env = self.world.control.env(self.nodes[at], 0);
-        let disks = self.disks_of(at).map(|index| self.world.disk_on(index, env.clone())).collect();
-        self.processes.borrow_mut()[at] = Some(Process::start(env, at, disks));
+        let disks = disks.iter().map(|index| self.world.disk_on(*index, env.clone())).collect();
+        let network = Network {
+            nodes: self.nodes.clone(),
+            wire: Rc::clone(&self.wire),
+            auditor: Rc::clone(&self.control_state.auditor),
+            chunk_bytes: self.info.get().expect("the disks are formatted").chunk_bytes,
+        };
+        self.processes.borrow_mut()[at] = Some(Process::start(env, at, disks, network));
     }
 
     fn process(&self, at: usize) -> Rc<Process> {
@@ -185,17 +197,14 @@ impl Cluster {
 
     /// Returns the link of the lane's node to the pool of node `at`.
     fn link(&self, at: usize) -> Rc<Link> {
-        self.process(self.owner).link(&self.nodes, at, &self.wire, &self.control_state.auditor)
+        self.process(self.owner).link_to(at)
     }
 
     /// Returns the function with which the lane's node reaches a store.
     fn connector(&self) -> impl Fn(StoreKind, &StoreRecord) -> Store + use<> {
-        let chunk_bytes = self.info.get().expect("they are formatted").chunk_bytes;
-        let (process, nodes) = (self.process(self.owner), self.nodes.clone());
-        let (wire, auditor) = (Rc::clone(&self.wire), Rc::clone(&self.control_state.auditor));
+        let process = self.process(self.owner);
         move |kind, record| {
-            let part =
-                |at| process.store(&process.link(&nodes, at, &wire, &auditor), at, kind, record, chunk_bytes);
+            let part = |at| process.store_on(at, kind, record);
             let mut parts: Vec<Store> = record.nodes.iter().map(|at| part(*at as usize).into()).collect();
             if parts.len() == 1 { parts.remove(0) } else { Store::Union(UnionStore::new(parts)) }
         }
@@ -606,7 +615,11 @@ impl Cluster {
             let Some(found) = found else { return };
             lane = found;
             self.note_stripes(&lane);
+            // The other two nodes may then be unable to pull from each other.
+            let [one, other] = [1, 2].map(|step| self.nodes[(self.owner + step) % 3]);
+            self.world.control.set_partition(one, other, self.env.random_below(3) == 0);
             self.rebuild_all(&lane).await;
+            self.world.control.set_partition(one, other, false);
         }
         self.check_segment_numbers();
         self.end_seed(lane, &Members { nodes: (0..self.nodes.len()).collect(), ..Members::first(3) }).await;
@@ -753,7 +766,10 @@ fn simulate_boxed(
 }
 
 /// Coverage marks that the seeds must reach.
-const REQUIRED_MARKS: [&str; 11] = [
+const REQUIRED_MARKS: [&str; 14] = [
+    "pull: its checksum was verified",
+    "pull: its structures were verified",
+    "pull: its source was unreachable",
     "a disk returned errors",
     "a lane was opened without a node",
     "a node crashed",

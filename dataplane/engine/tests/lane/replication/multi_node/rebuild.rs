@@ -48,7 +48,7 @@ impl Cluster {
     }
 
     /// Writes 10 MiB to volume 3, and reopens the lane with an empty store on node 2.
-    async fn lose_large_replica(&self) -> SimLane {
+    pub(super) async fn lose_large_replica(&self) -> SimLane {
         let lane = self.create().await;
         assert_eq!(lane.create_volume(VolumeId(Uuid::from_u128(9)), 16 << 20).await, Ok(3));
         for with in 1..=100 {
@@ -63,21 +63,21 @@ impl Cluster {
 }
 
 #[test]
-fn the_local_replica_is_copied_in_large_reads_within_the_budget() {
+fn a_replica_is_copied_in_large_reads_within_the_budget_of_its_new_node() {
     const BYTES_PER_SECOND: u64 = 2 << 20;
     script_on(LARGE_SEGMENTS, 1, with_default_sizes, |cluster| async move {
         let lane = cluster.lose_large_replica().await;
         let (bytes, wire) = (lane.replication_status().rebuild_bytes, &cluster.wire);
-        let before = (wire.reads.get(), wire.remote_reads.get());
-        let (budget, mut last) = (RebuildBudget::new(BYTES_PER_SECOND), (0, 0));
+        let (reads, budget, mut last) = (wire.reads.get(), RebuildBudget::new(0), (0, 0));
+        cluster.process(2).budget.set_rate(BYTES_PER_SECOND);
         let (rebuilt, time) =
             cluster.timed(lane.rebuild_within(&budget, |done, total| last = (done, total))).await;
         assert!(
             bytes > 10_000_000 && last.0 == last.1 && last.0.abs_diff(bytes) < 1 << 20,
             "{last:?} of {bytes}"
         );
-        assert!(u64::from(wire.reads.get() - before.0) <= (bytes >> 18) + rebuilt.unwrap() + 4);
-        assert_eq!((wire.remote_reads.get(), lane.replication_status().degraded_segments), (before.1, 0));
+        assert!(u64::from(wire.reads.get() - reads) <= (bytes >> 18) + rebuilt.unwrap() + 4);
+        assert_eq!(lane.replication_status().degraded_segments, 0);
         let expected = Duration::from_millis(bytes * 1000 / BYTES_PER_SECOND);
         assert!(time.abs_diff(expected) < SHORT, "{time:?} instead of {expected:?}");
     });
@@ -112,9 +112,9 @@ impl Cluster {
     }
 }
 
-/// Replaces one of 3 nodes with `devices` each, while a host is busy. Returns the time of the rebuild, and the factor by
-/// which it raises the host's p99.
-fn rebuild_under_load(devices: usize, budget: RebuildBudget) -> (Duration, f64) {
+/// Replaces one of 3 nodes with `devices` each, while a host is busy. Returns the rate of the rebuild as a share of the
+/// bandwidth of the new node's disks, and the factor by which it raises the host's p99.
+fn rebuild_under_load(devices: usize, is_paced: bool) -> (f64, f64) {
     let result = Rc::new(Cell::new(None));
     let (size, measured) = (Size { nodes: 3, devices, slots: 160, slot_bytes: 1 << 20 }, Rc::clone(&result));
     script_on(size, 1, with_default_sizes, move |cluster| async move {
@@ -128,6 +128,7 @@ fn rebuild_under_load(devices: usize, budget: RebuildBudget) -> (Duration, f64) 
                 .iter()
                 .for_each(|disk| cluster.world.control.set_disk_faults(*disk, Some(faults)))
         };
+        cluster.wire.is_unpaced.set(!is_paced);
         let lane = cluster.create().await;
         assert_eq!(lane.create_volume(VolumeId(Uuid::from_u128(9)), LOADED_BYTES).await, Ok(3));
         for at in (0..LOADED_BYTES).step_by(64 << 10) {
@@ -140,21 +141,24 @@ fn rebuild_under_load(devices: usize, budget: RebuildBudget) -> (Duration, f64) 
         limit_disks();
         cluster.notice_crashes().await;
         let lane = cluster.open(None).await.unwrap();
-        budget.set_devices(devices);
+        let (budget, bytes) = (cluster.process(0).budget.clone(), lane.replication_status().rebuild_bytes);
         let rebuild = async { assert!(lane.rebuild_within(&budget, |_, _| {}).await.unwrap() > 60) };
         let (during, time) = cluster.timed(cluster.p99_during(&lane, rebuild)).await;
         assert_eq!(lane.replication_status().degraded_segments, 0);
-        measured.set(Some((time, during.div_duration_f64(before))));
+        let share = bytes as f64 / time.as_secs_f64() / (bytes_per_second * devices as u64) as f64;
+        measured.set(Some((share, during.div_duration_f64(before))));
     });
     result.get().unwrap()
 }
 
 #[test]
 fn a_rebuild_scales_with_the_devices_and_yields_to_hosts() {
-    let [few, many] = [2, 8].map(|devices| rebuild_under_load(devices, RebuildBudget::new(0)));
-    let unpaced = rebuild_under_load(2, RebuildBudget::default());
-    println!("time and rise of p99: {few:?} with 2 devices, {many:?} with 8, {unpaced:?} without a budget");
-    assert!(few.0.div_duration_f64(many.0) >= 2.5);
+    let [few, many] = [2, 8].map(|devices| rebuild_under_load(devices, true));
+    let unpaced = rebuild_under_load(2, false);
+    println!(
+        "share of the disks' rate and rise of p99: {few:.2?} with 2 devices, {many:.2?} with 8, {unpaced:.2?} unpaced"
+    );
+    assert!(8.0 * many.0 >= 2.5 * 2.0 * few.0);
     assert!(few.1 <= 3.0 && many.1 <= 3.0 && unpaced.1 > few.1);
 }
 
@@ -183,7 +187,9 @@ fn a_corrupt_source_is_not_copied() {
     for with in [3, 10] {
         script_on(LARGE_SEGMENTS, 2, with_default_sizes, move |mut cluster| async move {
             let lane = cluster.lose_large_replica().await;
+            // Whichever source the copy takes, a record of the first segment is corrupt there.
             cluster.corrupt(0, &unique(with)).await;
+            cluster.corrupt(1, &unique(with + 5)).await;
             cluster.rebuild_all(&lane).await;
             lane.close().await.unwrap();
             [0, 1].into_iter().for_each(|node| cluster.crash(node));
@@ -194,8 +200,10 @@ fn a_corrupt_source_is_not_copied() {
             let (env, coordinator) = (cluster.world.env(), cluster.coordinator(2));
             let (lane, _) =
                 Lane::open_with(env, stores, LANE, coordinator, cluster.world.config).await.unwrap();
-            let (at, buf) = (u64::from(with) * WRITE_BYTES as u64, pool().alloc(WRITE_BYTES).await);
-            assert_eq!(lane.disk(3, 4096).read(at, buf).await.unwrap()[..], unique(with)[..]);
+            for with in [with, with + 5] {
+                let (at, buf) = (u64::from(with) * WRITE_BYTES as u64, pool().alloc(WRITE_BYTES).await);
+                assert_eq!(lane.disk(3, 4096).read(at, buf).await.unwrap()[..], unique(with)[..]);
+            }
         });
     }
 }

@@ -28,11 +28,21 @@ pub struct List {
     is_cut_off: bool,
     /// The stripe, if the chunks are shards.
     stripe: Option<Arc<StripeRecord>>,
+    /// The recorded checksum of the ciphertext.
+    checksum: Option<u32>,
 }
 
 impl List {
     const fn new(segment: SegmentId, chunks: Vec<ChunkId>, length: u32) -> Self {
-        Self { segment, chunks, length, postponed_tail: None, is_cut_off: false, stripe: None }
+        Self {
+            segment,
+            chunks,
+            length,
+            postponed_tail: None,
+            is_cut_off: false,
+            stripe: None,
+            checksum: None,
+        }
     }
 
     fn of_entry(entry: &SegmentRecord) -> Self {
@@ -45,7 +55,8 @@ impl List {
         }
         let id =
             |(index, creation)| ChunkId { creation, ..ChunkId::original(LANE, entry.id, entry.kind, index) };
-        Self::new(entry.id, entry.chunks.iter().map(id).collect(), entry.sealed.unwrap_or(0))
+        let replicas = Self::new(entry.id, entry.chunks.iter().map(id).collect(), entry.sealed.unwrap_or(0));
+        Self { checksum: entry.checksum, ..replicas }
     }
 
     /// Returns the number of chunks from which all data can be read.
@@ -72,7 +83,9 @@ impl List {
         if self.is_cut_off && !chunks.is_empty() {
             return Err(format!("no listed chunk of {:?} has the record at byte {length}", self.segment));
         }
-        if chunks.iter().all(|chunk| verified.get(&chunk.id()).is_some_and(|done| *done >= length)) {
+        // A segment gets its checksum only after its last byte, so that checksum counts as one further byte.
+        let extent = length + u32::from(self.checksum.is_some());
+        if chunks.iter().all(|chunk| verified.get(&chunk.id()).is_some_and(|done| *done >= extent)) {
             return Ok(());
         }
         if let Some(stripe) = &self.stripe {
@@ -89,10 +102,16 @@ impl List {
         let Some((first, expected)) = contents.iter().find(|(chunk, bytes)| chunk.is_valid(bytes)) else {
             return Err(format!("no listed chunk of {:?} is valid up to byte {length}", self.segment));
         };
+        if self
+            .checksum
+            .is_some_and(|it| it != data_checksum(0, &scan.read_stored(first, 0, length as usize)))
+        {
+            return Err(format!("{:?} does not have the checksum that the table records", first.id()));
+        }
         for (chunk, bytes) in &contents {
             let id = chunk.id();
             if bytes == expected {
-                verified.insert(id, length);
+                verified.insert(id, extent);
                 continue;
             }
             let at = bytes.iter().zip(expected).take_while(|(one, other)| one == other).count();
