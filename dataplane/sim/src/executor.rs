@@ -579,6 +579,21 @@ impl Control {
         self.world.net.borrow_mut().set_link_fault(from, to, fault);
     }
 
+    /// Limits all connections of `node` together to `bytes_per_second` in each direction. They take turns of 16 KiB.
+    ///
+    /// # Panics
+    /// If the rate is 0.
+    pub fn limit_link(&self, node: NodeId, bytes_per_second: u64) {
+        assert!(bytes_per_second > 0, "a link without bandwidth is a partition");
+        self.world.net.borrow_mut().links.entry(node).or_default().bytes_per_second = bytes_per_second;
+    }
+
+    /// Returns the bytes that `node` has received since its link was [limited](Self::limit_link).
+    #[must_use]
+    pub fn received_bytes(&self, node: NodeId) -> u64 {
+        self.world.net.borrow().links.get(&node).map_or(0, |link| link.received_bytes)
+    }
+
     /// Partitions two nodes from each other, or heals the partition.
     pub fn set_partition(&self, a: NodeId, b: NodeId, is_down: bool) {
         self.set_path_down(a, b, None, is_down);

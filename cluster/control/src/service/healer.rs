@@ -28,7 +28,7 @@ use ashlar_state::{GroupId, Move, Name, NodeId, Observations, Observer, Reason, 
 /// Interval between two passes.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of moves that are being submitted. They share the queue of actions with the operators.
+/// Maximum number of groups whose moves are being submitted. They share the queue of actions with the operators.
 const SUBMISSIONS_MAX: usize = 128;
 
 /// The delay after the first failed move of a group. It doubles with each further failure.
@@ -95,7 +95,8 @@ impl<'a, E: Env> Healer<'a, E> {
             }
         };
         let submit = async {
-            for_each(async || moves.recv().await.ok(), |planned| self.submit(planned).boxed_local()).await;
+            for_each(async || moves.recv().await.ok(), |planned| self.submit_in_order(planned).boxed_local())
+                .await;
             unreachable!("the sender outlives this future")
         };
         let voters = async {
@@ -171,8 +172,8 @@ impl<'a, E: Env> Healer<'a, E> {
         (status.leader == Some(member.id())).then_some(status.term)
     }
 
-    /// Observes the cluster, and returns the moves to submit now.
-    async fn plan(&self) -> Vec<Move> {
+    /// Observes the cluster, and returns the moves to submit now, by group.
+    async fn plan(&self) -> Vec<Vec<Move>> {
         let (state, term) = (self.replica.state(), self.leading_term());
         let Some(seen) = self.observe(&state) else { return Vec::new() };
         let settings = self.replica.handle().healing_config().planner_settings();
@@ -180,12 +181,13 @@ impl<'a, E: Env> Healer<'a, E> {
         let earlier = self.submitting.borrow().clone();
         // In a large cluster, a pass takes longer than a lease.
         let moves = self.replica.member().compute(move || state.plan(&seen, &settings)).await;
-        let mut moves = moves.ok().filter(|_| self.leading_term() == term).unwrap_or_default();
+        let moves = moves.ok().filter(|_| self.leading_term() == term).unwrap_or_default();
         let mut submitting = self.submitting.borrow_mut();
-        moves.retain(|Move { group, .. }| {
+        let may_submit = |moves: &&[Move]| {
+            let group = &moves[0].group;
             !earlier.contains(group) && submitting.len() < SUBMISSIONS_MAX && submitting.insert(group.clone())
-        });
-        moves
+        };
+        moves.chunk_by(|one, next| one.group == next.group).filter(may_submit).map(Vec::from).collect()
     }
 
     /// Records `state`. Returns the observations for the planner, if this node may plan.
@@ -228,15 +230,26 @@ impl<'a, E: Env> Healer<'a, E> {
         down.collect()
     }
 
-    async fn submit(&self, Move { action, cause, group, bytes, reason, .. }: Move) {
+    /// Submits the moves of one group, up to the first that fails.
+    async fn submit_in_order(&self, moves: Vec<Move>) {
+        let group = moves[0].group.clone();
+        for planned in moves {
+            if !self.submit(planned).await {
+                break;
+            }
+        }
+        self.submitting.borrow_mut().remove(&group);
+    }
+
+    /// Returns true if the move was applied, and this node still leads.
+    async fn submit(&self, Move { action, cause, group, bytes, reason, .. }: Move) -> bool {
         tracing::info!(cause = cause.as_str(), bytes, "{}: {reason}", action.describe());
         let handle = self.replica.handle();
         let result = handle.submit(action).await;
-        self.submitting.borrow_mut().remove(&group);
-        let mut term = self.term.borrow_mut();
-        let Some(group) = group else { return };
+        let (mut term, is_applied) = (self.term.borrow_mut(), result.is_ok());
+        let Some(group) = group else { return is_applied };
         handle.metrics().count_move(cause.as_str(), result.as_ref().err().map(|error| error.kind));
-        let Some(term) = term.as_mut() else { return };
+        let Some(term) = term.as_mut() else { return false };
         let previous = term.failures.remove(&group);
         if let Err(error) = result
             && term.failures.len() < FAILURES_MAX
@@ -245,6 +258,7 @@ impl<'a, E: Env> Healer<'a, E> {
             let retry_at = self.replica.env().now().plus(delay);
             term.failures.insert(group, Failure { cause: error.cause, delay, retry_at });
         }
+        is_applied
     }
 
     /// Copies the nodes' roles and labels to the Raft membership, so that the choice of voters follows them even

@@ -52,6 +52,7 @@ fn replacement(script: &Script, from: NodeId, to: &Machine, cause: MoveCause) ->
         kind: ashlar_state::StoreKind::Replicas,
         group: script.tenant.name().clone(),
         from,
+        skip: 0,
         to: node_of(to),
         cause,
     }
@@ -77,7 +78,7 @@ async fn replace(script: &Script, from: &Machine, to: &Machine, cause: MoveCause
     await_departure(script, from).await;
 }
 
-async fn storage_of(machine: &Machine) -> LiveStorage {
+pub(super) async fn storage_of(machine: &Machine) -> LiveStorage {
     let live = machine.call(async |control| control.live_without_timeout(&control.state(), Scope::All).await);
     live.await.flatten().expect("the node is up").storage
 }

@@ -17,6 +17,7 @@ mod many_nodes;
 mod many_volumes;
 mod nodes;
 mod partial;
+mod rebuilds;
 mod recovery;
 mod refusals;
 mod remedies;

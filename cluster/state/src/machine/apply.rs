@@ -356,8 +356,8 @@ impl State {
                     .catalog
                     .set_preference(&self.membership, &self.devices, group, *node, |it| &mut it.pinned),
             },
-            Action::ReplaceStore { group, kind, from, to, cause } => {
-                self.replace_store(group, *kind, *from, *to, *cause)
+            Action::ReplaceStore { group, kind, from, skip, to, cause } => {
+                self.replace_store(group, *kind, (*from, *skip), *to, *cause)
             }
             Action::AddCopyset { group, kind, nodes } => self.add_copyset(group, *kind, nodes),
 

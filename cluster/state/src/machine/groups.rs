@@ -144,12 +144,12 @@ impl State {
         &mut self,
         name: &Name,
         kind: StoreKind,
-        from: NodeId,
+        (from, skip): (NodeId, u8),
         to: NodeId,
         cause: MoveCause,
     ) -> Outcome {
         let group = self.catalog.changeable_group(&self.membership, name)?;
-        let after = self.placer().with_replacement(group, kind, from, to, cause)?;
+        let after = self.placer().with_replacement(group, kind, (from, skip), to, cause)?;
         match group.needs_handover(kind, from, to, cause) {
             true => self.commit_placement(name, after, true),
             false => Ok(self.commit_layout(name, after)),

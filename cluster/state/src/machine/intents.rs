@@ -99,7 +99,7 @@ impl State {
     /// An action that could invalidate an intent of its group waits behind it. Otherwise a restore, which
     /// cannot be undone, could be performed and then refused.
     pub(super) fn must_queue(&self, action: &Action) -> bool {
-        if let Action::ReplaceStore { group, kind, from, to, cause } = action {
+        if let Action::ReplaceStore { group, kind, from, to, cause, .. } = action {
             return self
                 .catalog
                 .groups()

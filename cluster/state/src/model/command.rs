@@ -606,7 +606,7 @@ pub enum Action {
         /// The new owner.
         to: NodeId,
     },
-    /// Give the place of a node in its first copyset to another node. The owner then moves the data.
+    /// Give the place of a node in one of its copysets to another node. The owner then moves the data.
     ReplaceStore {
         /// The group.
         group: Name,
@@ -615,6 +615,9 @@ pub enum Action {
         kind: crate::StoreKind,
         /// A node with a regular store. That store leaves the group, unless it is in a further copyset.
         from: NodeId,
+        /// The number of copysets with `from` that precede the one that changes.
+        #[serde(default, skip_serializing_if = "crate::model::layout::usage::is_default")]
+        skip: u8,
         /// A node outside that copyset. It may be `from` itself if that node has given a disk away, and then gets new stores
         /// in place of those that have chunks on the disk.
         to: NodeId,

@@ -87,13 +87,14 @@ impl Placer<'_> {
         &self,
         group: &Group,
         kind: StoreKind,
-        from: NodeId,
+        (from, skip): (NodeId, u8),
         to: NodeId,
         cause: MoveCause,
     ) -> Result<Group, Reason> {
         let (name, layout, noun) =
             (|node| self.membership.node_name(node), group.layout_of(kind), kind.noun());
-        let (Some(store), Some(position)) = (layout.regular_store(from), layout.copyset_with(from)) else {
+        let position = layout.copysets_with(from).nth(skip.into());
+        let (Some(store), Some(position)) = (layout.regular_store(from), position) else {
             return Err(conflict(format!("node {} has no {noun} to hand over", name(from))));
         };
         if from == to {

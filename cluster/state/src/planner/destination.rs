@@ -19,6 +19,8 @@ pub(super) struct Request<'a> {
     pub kind: StoreKind,
     /// The node that is replaced.
     pub from: NodeId,
+    /// The number of copysets with `from` that precede the one that changes.
+    pub skip: u8,
     pub cause: MoveCause,
     /// The size of the data, in bytes.
     pub bytes: u64,
@@ -30,9 +32,16 @@ pub(super) struct Request<'a> {
     pub may_wait: bool,
     /// Whether the destination must have the master key of the group.
     pub needs_key: bool,
+    /// Nodes that must not be the destination.
+    pub avoided: &'a [NodeId],
 }
 
 impl Request<'_> {
+    /// Returns the position of the copyset that changes.
+    pub fn position(&self) -> usize {
+        self.group.layout_of(self.kind).copysets_with(self.from).nth(self.skip.into()).unwrap_or(0)
+    }
+
     /// Returns the part of the data that `node` still has from an earlier move, in bytes.
     pub fn kept_bytes(&self, node: NodeId) -> u64 {
         match self.group.layout_of(self.kind).regular_store(node) {
@@ -57,31 +66,42 @@ const EXCESS_LEVEL_MAX: u64 = 4 * POINT;
 
 impl<'a> Pass<'a> {
     /// Returns a request to replace `from` in its first copyset of one `kind`.
-    pub fn request(
+    pub fn request<'g>(
         &self,
-        group: &'a Group,
+        group: &'g Group,
         kind: StoreKind,
         from: NodeId,
         cause: MoveCause,
         percent_max: u64,
-    ) -> Request<'a> {
-        let position = group.layout_of(kind).copyset_with(from).unwrap_or(0);
-        let bytes = self.state.catalog().copyset_bytes(group, kind, position);
-        Request {
+    ) -> Request<'g> {
+        let request = Request {
             group,
             kind,
             from,
+            skip: 0,
             cause,
-            bytes,
+            bytes: 0,
             percent_max,
             level_max: u64::MAX,
             may_wait: true,
             needs_key: false,
+            avoided: &[],
+        };
+        self.skipping(request, 0)
+    }
+
+    /// Returns `request` for the copyset that follows `skip` others with its node.
+    pub fn skipping<'g>(&self, request: Request<'g>, skip: u8) -> Request<'g> {
+        let position = Request { skip, ..request }.position();
+        Request {
+            skip,
+            bytes: self.state.catalog().copyset_bytes(request.group, request.kind, position),
+            ..request
         }
     }
 
     /// Returns the least utilised node that can serve `request` and that `accepts` agrees to.
-    pub fn search(&mut self, request: Request<'a>, accepts: impl Fn(&NodeView) -> bool) -> Search {
+    pub fn search(&mut self, request: Request<'_>, accepts: impl Fn(&NodeView) -> bool) -> Search {
         let Request { cause, bytes, percent_max, may_wait, .. } = request;
         let limit = self.settings.moves_per_node;
         let domains = self.domains(request);
@@ -99,6 +119,7 @@ impl<'a> Pass<'a> {
             }
             has_domain = true;
             if !self.may_join(request, node)
+                || request.avoided.contains(&node)
                 || (request.needs_key && !self.state.master_keys().can_open(node, request.group))
             {
                 continue;
@@ -111,9 +132,6 @@ impl<'a> Pass<'a> {
             }
             if !self.is_permitted(request, node) {
                 continue;
-            }
-            if may_wait && self.node(request.group.owner).driving.ahead_of(cause) >= limit {
-                return Search::Busy;
             }
             let is_busy = may_wait && view.receiving.ahead_of(cause) >= limit;
             let kept_bytes = request.kept_bytes(node);
@@ -133,7 +151,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Returns the node with the most free space, if the data fits on it together with the nodes of future copysets.
-    pub fn search_spanning(&mut self, request: Request<'a>) -> Search {
+    pub fn search_spanning(&mut self, request: Request<'_>) -> Search {
         let domains = self.domains(request);
         let candidates =
             self.eligible().filter(|(node, _)| self.is_in(&domains, *node) && self.may_join(request, *node));
@@ -147,17 +165,17 @@ impl<'a> Pass<'a> {
 
     /// Returns true if the rules would accept `node` as the destination.
     pub fn is_permitted(&self, request: Request<'_>, node: NodeId) -> bool {
-        let Request { group, kind, from, cause, .. } = request;
-        self.state.placer().with_replacement(group, kind, from, node, cause).is_ok()
+        let Request { group, kind, from, skip, cause, .. } = request;
+        self.state.placer().with_replacement(group, kind, (from, skip), node, cause).is_ok()
     }
 
     /// Returns false for the nodes of the copyset. A node that has other such data of the group takes only data that must move.
     fn may_join(&self, request: Request<'_>, node: NodeId) -> bool {
         let layout = request.group.layout_of(request.kind);
         match request.cause {
-            MoveCause::Heal | MoveCause::Drain => layout
-                .copyset_nodes(layout.copyset_with(request.from).unwrap_or(0))
-                .all(|other| other != node),
+            MoveCause::Heal | MoveCause::Drain => {
+                layout.copyset_nodes(request.position()).all(|other| other != node)
+            }
             _ => layout.stores.iter().all(|it| !it.is_on(node) || it.role == StoreRole::Spare),
         }
     }
@@ -171,9 +189,11 @@ impl<'a> Pass<'a> {
             .is_some_and(|own| !domains.taken.contains(&own.as_str()))
     }
 
-    fn domains(&self, request: Request<'a>) -> Domains<'a> {
+    fn domains(&self, request: Request<'_>) -> Domains<'a> {
         let (state, group) = (self.state, request.group);
-        let FailureDomain::Label(label) = &group.failure_domain else {
+        // The result outlives the group of the request, which may be a copy.
+        let (_, committed) = state.catalog().group_by_id(group.id).expect("the group exists");
+        let FailureDomain::Label(label) = &committed.failure_domain else {
             return Domains { label: None, taken: Vec::new() };
         };
         let of = |node: NodeId| {
@@ -182,7 +202,7 @@ impl<'a> Pass<'a> {
                 .and_then(|it| group.failure_domain.of(it))
         };
         let (layout, limit) = (group.layout_of(request.kind), group.stores_per_domain(request.kind));
-        let others = layout.copyset_nodes(layout.copyset_with(request.from).unwrap_or(0));
+        let others = layout.copyset_nodes(request.position());
         let used: Vec<_> = others.filter(|node| *node != request.from).filter_map(of).collect();
         let is_taken = |domain: &&str| used.iter().filter(|other| *other == domain).count() >= limit;
         let mut taken: Vec<_> = used.iter().copied().filter(is_taken).collect();

@@ -10,8 +10,8 @@ use super::balance::WINDOW_NODES;
 use super::pass::Pass;
 use super::{Move, Observations, PlannerSettings};
 use crate::{
-    ApiErrorKind, DEVICE_BYTES_MIN, FULL_PERCENT, FailureDomain, Group, Name, NewDevice, Node, NodeId,
-    NodeLoad, Reason, State, Store, StoreKind, StoreRole,
+    Action, ApiErrorKind, DEVICE_BYTES_MIN, FULL_PERCENT, FailureDomain, Group, Name, NewDevice, Node,
+    NodeId, NodeLoad, Reason, State, Store, StoreKind, StoreRole,
 };
 
 /// Maximum number of passes of a forecast. The planner terminates, so this only bounds the time.
@@ -59,7 +59,7 @@ pub struct NodeForecast {
     pub after: NodeLoad,
     /// The data that it would receive, in bytes.
     pub received_bytes: u64,
-    /// The data that it would send as an owner, in bytes.
+    /// The data that it would send, in bytes.
     pub sent_bytes: u64,
 }
 
@@ -79,8 +79,9 @@ fn risk(name: &Name, replicas_left: u8, reason: &str) -> (Name, Risk) {
 }
 
 impl State {
-    /// Returns the next moves, most urgent first. They are independent of each other, and none repeats a move that
-    /// is in flight. Without work to do, takes time in proportion to the number of nodes.
+    /// Returns the next moves, most urgent first. Those of one group are adjacent and must be submitted in order. Those of
+    /// different groups are independent. None repeats a move that is in flight. Without work to do,
+    /// takes time in proportion to the number of nodes.
     pub fn plan(&self, seen: &Observations, settings: &PlannerSettings) -> Vec<Move> {
         Pass::run(self, seen, settings).moves
     }
@@ -211,17 +212,17 @@ impl State {
             let proposed = Pass::run(self, &seen, settings);
             let mut has_changed = false;
             for step in proposed.moves {
+                let senders = self.senders_of(&step);
                 if self.dispatch(&step.action, 0).is_err() {
                     continue;
                 }
                 has_changed = true;
-                if let (Some(group), Some(to)) = (&step.group, step.to) {
+                if let (Some(_), Some(to)) = (&step.group, step.to) {
+                    for sender in &senders {
+                        let sent_bytes = &mut forecast.nodes.entry(*sender).or_default().sent_bytes;
+                        *sent_bytes = sent_bytes.saturating_add(step.bytes / senders.len() as u64);
+                    }
                     let add = |total: &mut u64| *total = total.saturating_add(step.bytes);
-                    add(&mut forecast
-                        .nodes
-                        .entry(self.catalog.groups()[group].owner)
-                        .or_default()
-                        .sent_bytes);
                     add(&mut forecast.nodes.entry(to).or_default().received_bytes);
                     add(&mut forecast.bytes);
                 }
@@ -236,6 +237,18 @@ impl State {
             }
         }
         BTreeMap::new()
+    }
+
+    /// Returns the nodes that share the sending of the data of `step`: those of the copyset for replicas, and the owner for shards.
+    fn senders_of(&self, step: &Move) -> Vec<NodeId> {
+        let Some(group) = step.group.as_ref().and_then(|name| self.catalog.groups().get(name)) else {
+            return Vec::new();
+        };
+        let Action::ReplaceStore { kind: StoreKind::Replicas, from, skip, .. } = step.action else {
+            return vec![group.owner];
+        };
+        let position = group.layout.copysets_with(from).nth(skip.into()).unwrap_or(0);
+        group.layout.copyset_nodes(position).filter(|node| self.placer().is_working(*node)).collect()
     }
 
     /// Does what the owners would: fills the new stores, and reports the leaving ones as vacated. Returns false if no

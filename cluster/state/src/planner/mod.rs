@@ -29,7 +29,7 @@ pub struct PlannerSettings {
     pub settle_ms: u64,
     /// How long a node that has given up a group gets none back, in milliseconds. It may be shutting down.
     pub balance_delay_ms: u64,
-    /// Maximum number of moves in flight that a node receives, and that it drives as an owner.
+    /// Maximum number of moves in flight that a node receives, and of handovers that it has queued as an owner.
     pub moves_per_node: usize,
     /// The data per copyset above which a group gets a further copyset, in bytes.
     pub spread_bytes: u64,

@@ -31,7 +31,6 @@ pub(super) struct NodeView {
     /// The intents that it must perform.
     pub intents: usize,
     pub receiving: InFlight,
-    pub driving: InFlight,
 }
 
 impl NodeView {
@@ -172,15 +171,18 @@ impl<'a> Pass<'a> {
                     if let Some(cause) = layout.moves_to(store.number).map(|(it, _)| it.cause).min()
                         && self.is_present(store)
                     {
-                        self.count_move(group.owner, store.node, cause);
+                        self.count_move(store.node, cause);
                     }
                 }
             }
         }
         for intent in state.intents().all().values() {
             match (&intent.action, state.group_of(&intent.action)) {
-                (&Action::ReplaceStore { kind, from, to, cause, .. }, Some(group)) => {
-                    self.count_replacement(self.request(group, kind, from, cause, 0), to);
+                (&Action::ReplaceStore { kind, from, skip, to, cause, .. }, Some(group)) => {
+                    self.count_replacement(
+                        self.skipping(self.request(group, kind, from, cause, 0), skip),
+                        to,
+                    );
                 }
                 (Action::MoveGroup { to, .. }, Some(group)) => self.count_handover(group.owner, *to),
                 _ => {}
@@ -188,13 +190,12 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn count_move(&mut self, owner: NodeId, to: NodeId, cause: MoveCause) {
-        self.update(owner, |it| it.driving.add(cause));
+    fn count_move(&mut self, to: NodeId, cause: MoveCause) {
         self.update(to, |it| it.receiving.add(cause));
         self.most_urgent = Some(self.most_urgent.map_or(cause, |other| other.min(cause)));
     }
 
-    fn count_replacement(&mut self, Request { group, from, cause, bytes, .. }: Request<'_>, to: NodeId) {
+    fn count_replacement(&mut self, Request { from, cause, bytes, .. }: Request<'_>, to: NodeId) {
         self.update(from, |it| {
             it.load.bytes = it.load.bytes.saturating_sub(bytes);
             it.load.draining_bytes = it.load.draining_bytes.saturating_add(bytes);
@@ -202,7 +203,7 @@ impl<'a> Pass<'a> {
         self.update(to, |it| {
             (it.load.bytes, it.stored) = (it.load.bytes.saturating_add(bytes), it.stored + 1)
         });
-        self.count_move(group.owner, to, cause);
+        self.count_move(to, cause);
     }
 
     fn count_handover(&mut self, from: NodeId, to: NodeId) {
@@ -290,10 +291,10 @@ impl<'a> Pass<'a> {
 
     /// Chooses `to` as the destination of `request`, which the rules must permit.
     pub fn replace(&mut self, name: &'a Name, request: Request<'_>, to: NodeId, reason: String) {
-        let (Request { kind, from, cause, .. }, group) = (request, name.clone());
+        let (Request { kind, from, skip, cause, .. }, group) = (request, name.clone());
         let bytes = request.bytes.saturating_sub(request.kept_bytes(to));
         self.count_replacement(request, to);
-        let action = Action::ReplaceStore { group, kind, from, to, cause };
+        let action = Action::ReplaceStore { group, kind, from, skip, to, cause };
         self.push(
             Some(name),
             Move { action, cause, group: None, from: Some(from), to: Some(to), bytes, reason },

@@ -14,6 +14,8 @@ pub(super) const HEAL_PERCENT: u64 = 95;
 /// Maximum number of queued handovers of a node that enters maintenance.
 const HANDOVERS_MAX: usize = 32;
 
+const NO_SOURCE: &str = "no other replica is available";
+
 impl<'a> Pass<'a> {
     /// Replaces the nodes that are down or have no working device, the most endangered group first.
     pub fn heal(&mut self) {
@@ -31,24 +33,17 @@ impl<'a> Pass<'a> {
         endangered.sort_unstable();
         for (_, kind, name, node) in endangered {
             let group = &state.catalog().groups()[name];
-            let (layout, mut request) =
-                (group.layout_of(kind), self.request(group, kind, node, MoveCause::Heal, FULL_PERCENT));
-            let position = layout.copyset_with(node).expect("the node has a regular store");
-            let present = layout.copyset(position).filter(|store| self.is_present(store)).count();
-            if kind == StoreKind::Replicas {
-                // The replica of a copyset without data needs no source.
-                if present == 0 && (position == 0 || request.bytes > 0) {
-                    self.mark_stuck(name, "no other replica is available");
-                    continue;
-                }
-                // Writes are stalled until the group has its minimum again.
-                request.may_wait = present >= group.policy.min_replicas.into();
+            let request = self.request(group, kind, node, MoveCause::Heal, FULL_PERCENT);
+            // Without the first copyset, the group has no owner that could copy anything.
+            if kind == StoreKind::Replicas && request.position() == 0 && self.present_count(request) == 0 {
+                self.mark_stuck(name, NO_SOURCE);
+                continue;
             }
             let is_queued = |intent: &Intent| matches!(intent.action, Action::ReplaceStore { from, kind: queued, .. } if (from, queued) == (node, kind));
             if !self.may_change(name) || state.intents.of_group(name).any(is_queued) {
                 continue;
             }
-            self.evacuate(name, request, self.loss_reason(node));
+            self.evacuate(name, request, &self.loss_reason(node));
         }
     }
 
@@ -76,17 +71,40 @@ impl<'a> Pass<'a> {
             .then_some(is_final || elapsed_ms >= settings.grace_ms)
     }
 
-    /// Finds a place for a replica or a shard that must leave its node.
-    pub fn evacuate(&mut self, name: &'a Name, request: Request<'a>, reason: String) {
+    /// Returns the number of working stores in the copyset of `request`.
+    fn present_count(&self, request: Request<'_>) -> usize {
+        let stores = request.group.layout_of(request.kind).copyset(request.position());
+        stores.filter(|store| self.is_present(store)).count()
+    }
+
+    /// Finds a place for the replicas or the shards of one copyset that must leave their node, and returns that place.
+    pub fn evacuate_copyset(
+        &mut self,
+        name: &'a Name,
+        mut request: Request<'_>,
+        reason: &str,
+    ) -> Option<NodeId> {
         let Request { group, kind, from, cause, .. } = request;
+        if (kind, cause) == (StoreKind::Replicas, MoveCause::Heal) {
+            let present = self.present_count(request);
+            // The replica of a copyset without data needs no source.
+            if present == 0 && request.bytes > 0 {
+                self.mark_stuck(name, NO_SOURCE);
+                return None;
+            }
+            // Writes are stalled until the group has its minimum again.
+            request.may_wait = present >= group.policy.min_replicas.into();
+        }
         let layout = group.layout_of(kind);
         let store = layout.regular_store(from).expect("the node has a regular store");
         // A store that is leaving still has most of the data.
         let mut sources = layout.moves_to(store.number).map(|(_, source)| source.node);
         let former = sources.find(|node| *node != from && self.can_take_back(request, *node));
         let needs_key = kind == StoreKind::Replicas && self.state.master_keys.needs_key_holder(group, from);
-        let mut search =
-            former.map_or_else(|| self.search(Request { needs_key, ..request }, |_| true), Search::Found);
+        let mut search = former.map_or_else(
+            || self.search_least_involved(name, Request { needs_key, ..request }),
+            Search::Found,
+        );
         if needs_key && matches!(search, Search::NoDomain | Search::NoSpace) {
             search = self.search(request, |_| true);
         }
@@ -97,8 +115,11 @@ impl<'a> Pass<'a> {
             search = self.search_spanning(request);
         }
         let obstacle = match (search, kind) {
-            (Search::Found(to), _) => return self.replace(name, request, to, reason),
-            (Search::Busy, _) => return,
+            (Search::Found(to), _) => {
+                self.replace(name, request, to, reason.to_owned());
+                return Some(to);
+            }
+            (Search::Busy, _) => return None,
             (Search::NoSpace, StoreKind::Replicas) => "no suitable node has enough free space",
             (Search::NoSpace, StoreKind::Shards) => "no suitable node has enough free space for its shard",
             (Search::NoDomain, StoreKind::Replicas) => {
@@ -107,6 +128,7 @@ impl<'a> Pass<'a> {
             (Search::NoDomain, StoreKind::Shards) => "no further failure domain is available for its shard",
         };
         self.mark_stuck(name, obstacle);
+        None
     }
 
     /// Returns each layout of the groups whose data is moving.
@@ -243,7 +265,7 @@ impl<'a> Pass<'a> {
                     self.evacuate(
                         name,
                         self.request(group, kind, node, MoveCause::Drain, FULL_PERCENT),
-                        reason.clone(),
+                        &reason,
                     );
                 }
             }

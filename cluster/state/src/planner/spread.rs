@@ -1,12 +1,17 @@
-//! The copysets that a group gains as it grows, so that its data and the repair of a lost node use many nodes.
+//! The copysets that a group gains as it grows, so that its data and the repair of a lost node use many nodes; and that
+//! repair.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::balance::WINDOW_NODES;
+use super::destination::{Request, Search};
 use super::pass::Pass;
 use super::repair::SPARE_PERCENT;
 use crate::model::layout::stores::COPYSETS_MAX;
-use crate::{Group, MoveCause, NodeId, StoreKind};
+use crate::{Group, MoveCause, Name, NodeId, StoreKind};
 
-impl Pass<'_> {
+impl<'a> Pass<'a> {
     /// Gives a further copyset to each group that has more than [`spread_bytes`](super::PlannerSettings::spread_bytes) of
     /// data per copyset. Its owner then puts new data there.
     pub fn spread(&mut self) {
@@ -34,8 +39,9 @@ impl Pass<'_> {
 
     /// Returns the nodes of a new copyset for `group`, or `None` if there is no such copyset with enough space.
     ///
-    /// Among the replicas, the owner keeps its place for as long as it has space, so that it reads its own disks. Each other place goes to the
-    /// node that is in the fewest copysets of the group, and then to the least utilised one.
+    /// Among the replicas, the owner keeps its place for as long as it has space, so that it reads its own disks. Each other place
+    /// goes to the node that shares the fewest copysets with the nodes of the earlier places, so that the data of a lost node has
+    /// many sources. Then it goes to the node that is in the fewest copysets, and then to the least utilised one.
     fn further_copyset(&self, group: &Group, kind: StoreKind) -> Option<Vec<NodeId>> {
         let layout = group.layout_of(kind);
         let data_bytes =
@@ -46,28 +52,89 @@ impl Pass<'_> {
                 && self.node(node).is_eligible
                 && self.node(node).free_bytes(SPARE_PERCENT) > bytes
         };
-        let copysets_on =
-            |node: NodeId| layout.copyset_masks().filter(|it| it & layout.stores_on(node) != 0).count();
-        let mut candidates: Vec<_> =
+        let copysets_with = |stores: u64| layout.copyset_masks().filter(move |it| it & stores != 0);
+        let is_kept = |node: NodeId| kind == StoreKind::Replicas && node == group.owner && has_space(node);
+        let candidates: Vec<_> =
             self.eligible().map(|(node, _)| node).filter(|node| has_space(*node)).collect();
-        candidates.sort_by_cached_key(|node| copysets_on(*node));
 
-        let mut nodes: Vec<_> = layout.copyset_nodes(0).collect();
+        let (mut nodes, mut chosen_stores): (Vec<_>, _) = (layout.copyset_nodes(0).collect(), 0);
         for place in 0..nodes.len() {
-            if kind == StoreKind::Replicas && nodes[place] == group.owner && has_space(group.owner) {
+            if is_kept(nodes[place]) {
                 continue;
             }
+            let mut candidates = candidates.clone();
+            candidates.sort_by_cached_key(|node| {
+                let own = copysets_with(layout.stores_on(*node));
+                (own.clone().filter(|it| it & chosen_stores != 0).count(), own.count())
+            });
             let suits = |node: &NodeId| {
                 let mut changed = nodes.clone();
                 changed[place] = *node;
+                // A copyset that exists is a valid step on the way, as long as a later place can still change.
+                let is_step = || {
+                    nodes[place + 1..].iter().any(|later| !is_kept(*later))
+                        && layout
+                            .copyset_masks()
+                            .any(|it| changed.iter().all(|node| it & layout.stores_on(*node) != 0))
+                };
                 changed.iter().filter(|other| *other == node).count() == 1
-                    && self.state.placer().with_copyset(group, kind, &changed).is_ok()
+                    && (is_step() || self.state.placer().with_copyset(group, kind, &changed).is_ok())
             };
-            if let Some(node) = candidates.iter().copied().find(suits) {
+            if let Some(node) = candidates.into_iter().find(suits) {
                 nodes[place] = node;
             }
+            chosen_stores |= layout.stores_on(nodes[place]);
         }
         let is_new = self.state.placer().with_copyset(group, kind, &nodes).is_ok();
         (is_new && nodes.iter().all(|node| has_space(*node))).then_some(nodes)
+    }
+
+    /// Replaces a node that must leave a group in each of its copysets for which there is a place, so that all those are rebuilt at
+    /// the same time. `first` is the request for its first copyset. Each move builds on the ones before.
+    pub fn evacuate(&mut self, name: &'a Name, first: Request<'_>, reason: &str) {
+        let Request { kind, from, cause, .. } = first;
+        let (mut group, mut skip) = (Cow::Borrowed(first.group), 0);
+        // The move of an owner's replica takes a handover, which only the first copyset needs.
+        let count = match kind == StoreKind::Replicas && from == group.owner {
+            true => 1,
+            false => group.layout_of(kind).copysets_with(from).count(),
+        };
+        for remaining in (0..count).rev() {
+            let request = self.skipping(Request { group: &group, ..first }, skip);
+            match self.evacuate_copyset(name, request, reason) {
+                _ if remaining == 0 => {}
+                None => skip += 1,
+                Some(to) => match self.state.placer().with_replacement(&group, kind, (from, skip), to, cause)
+                {
+                    Ok(after) => group = Cow::Owned(after),
+                    Err(_) => return,
+                },
+            }
+        }
+    }
+
+    /// Searches like [`Self::search`], and prefers the nodes that send and receive the fewest other parts of the group. It also
+    /// avoids a node with which the copyset would merge with another, because the group would only have to spread again.
+    pub fn search_least_involved(&mut self, name: &Name, request: Request<'_>) -> Search {
+        let (layout, from) = (request.group.layout_of(request.kind), request.from);
+        // The moves of this pass have not changed the committed layout, so it shows all sources.
+        let committed = self.state.catalog().groups()[name].layout_of(request.kind);
+        let sources = committed.copyset_masks().filter(|it| it & committed.stores_on(from) != 0);
+        let staying = layout.copyset_masks().nth(request.position()).unwrap_or(0) & !layout.stores_on(from);
+        let merges = layout.copyset_masks().filter(|it| it & staying == staying);
+        let receivers = layout.moves.iter().filter_map(|it| Some(1 << it.to?));
+        let mut involvement = BTreeMap::<NodeId, usize>::new();
+        for stores in sources.chain(merges).chain(receivers).filter(|_| layout.copysets.len() > 1) {
+            layout.stores_in(stores).for_each(|store| *involvement.entry(store.node).or_default() += 1);
+        }
+        for least in involvement.values().copied().collect::<BTreeSet<_>>() {
+            let avoided: Vec<_> =
+                involvement.iter().filter(|(_, it)| **it >= least).map(|(node, _)| *node).collect();
+            if let found @ Search::Found(_) = self.search(Request { avoided: &avoided, ..request }, |_| true)
+            {
+                return found;
+            }
+        }
+        self.search(request, |_| true)
     }
 }

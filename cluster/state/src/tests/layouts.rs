@@ -82,6 +82,7 @@ fn replacing_a_node_keeps_the_other_store_that_leaves_it() {
         kind: StoreKind::Replicas,
         group: name("db"),
         from: N1,
+        skip: 0,
         to,
         cause: MoveCause::Drain,
     };
@@ -110,6 +111,7 @@ fn group_gathers_on_its_owner_and_then_stays_there() {
         kind: StoreKind::Replicas,
         group: name("db"),
         from: N1,
+        skip: 0,
         to: N4,
         cause: MoveCause::Balance,
     };

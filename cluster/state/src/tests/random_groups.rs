@@ -226,7 +226,8 @@ impl Bench {
             }
             15..=18 => {
                 let cause = [MoveCause::Heal, MoveCause::Locality, MoveCause::Balance][usize::from(index)];
-                Action::ReplaceStore { kind: StoreKind::Replicas, group, from: other, to: node, cause }
+                let skip = u8::from(self.pick(4) == 0);
+                Action::ReplaceStore { kind: StoreKind::Replicas, group, from: other, skip, to: node, cause }
             }
             choice @ (19..=21 | 35) => {
                 let kind = StoreKind::ALL[usize::from(choice == 35)];
@@ -243,7 +244,7 @@ impl Bench {
             26..=31 => self.action_with_base(volume, group),
             32..=34 => {
                 let cause = [MoveCause::Heal, MoveCause::Drain, MoveCause::Balance][usize::from(index)];
-                Action::ReplaceStore { group, kind: StoreKind::Shards, from: other, to: node, cause }
+                Action::ReplaceStore { group, kind: StoreKind::Shards, from: other, skip: 0, to: node, cause }
             }
             36 => Action::SetGroupPolicy {
                 group,

@@ -10,8 +10,8 @@
 use std::cmp::Reverse;
 
 use super::Segments;
-use crate::chunks::{Space, Chunks, StoreError, StoreInfo};
-use crate::ids::{CreationNumber, SegmentId, StoreSet};
+use crate::chunks::{Chunks, Space, StoreError, StoreInfo};
+use crate::ids::{CreationNumber, STORES_MAX, SegmentId, StoreSet};
 use crate::segment::ReplicaError;
 use crate::uncommitted::ListChange;
 
@@ -31,10 +31,24 @@ impl<C: Chunks> Segments<C> {
     /// Returns what [`Self::placeable`] would if the lane had only `stores`. One of them may then get the device that
     /// another store of its pool would have taken.
     pub(crate) fn placeable_among(&self, stores: StoreSet, first: StoreSet) -> StoreSet {
-        let copyset = self.best_copyset(|copyset| {
-            let usable = self.with_devices(copyset.and(stores), first);
-            (usable.len(), self.space_of(usable), self.is_preferred(copyset))
-        });
+        let preferred = self.preferred_copyset();
+        let copyset = match preferred.filter(|it| stores.includes(*it) && self.takes_segments(*it)) {
+            Some(preferred) => preferred,
+            None if !self.has_several_copysets() => self.regular(),
+            None => {
+                // A store is in many copysets, and is asked only once. The stores of a copyset are on different nodes.
+                let mut spaces = [None; STORES_MAX];
+                for at in self.regular().and(stores).iter().filter(|at| self.is_usable(*at)) {
+                    spaces[usize::from(at)] = Some(self.space_of(StoreSet::single(at)));
+                }
+                self.best_copyset(|copyset| {
+                    let usable = copyset.iter().filter_map(|at| spaces[usize::from(at)]);
+                    let (count, space) =
+                        usable.fold((0, Space::Ample), |(count, space), it| (count + 1, space.min(it)));
+                    (count, space, preferred == Some(copyset))
+                })
+            }
+        };
         self.placeable_around(copyset, stores, first)
     }
 
@@ -71,6 +85,11 @@ impl<C: Chunks> Segments<C> {
         in_order(stores.and(self.all()).without(self.absent()), first).fold(StoreSet::EMPTY, add)
     }
 
+    /// Returns true if a store is in use, and has a device for a chunk.
+    fn is_usable(&self, store_number: u8) -> bool {
+        !self.with_devices(StoreSet::single(store_number), StoreSet::EMPTY).is_empty()
+    }
+
     /// Returns the first of the copysets with the highest `rank`.
     fn best_copyset<K: Ord>(&self, rank: impl Fn(StoreSet) -> K) -> StoreSet {
         match &self.layout().copysets[..] {
@@ -102,7 +121,7 @@ impl<C: Chunks> Segments<C> {
         self.has_several_copysets()
             && self.redundancy(other) >= self.redundancy(current)
             && match (self.space_of(current), self.space_of(other)) {
-                (Space::Ample, Space::Ample) => other != current && self.is_preferred(other),
+                (Space::Ample, Space::Ample) => other != current && self.preferred_copyset() == Some(other),
                 (Space::Ample, Space::Short(_)) => false,
                 (Space::Short(_), Space::Ample) => true,
                 (Space::Short(current), Space::Short(other)) => other > 2 * current,
@@ -185,17 +204,20 @@ impl<C: Chunks> Segments<C> {
         if self.is_copyset(placed) {
             return placed;
         }
-        let is_usable = |at: &u8| !self.with_devices(StoreSet::single(*at), StoreSet::EMPTY).is_empty();
         // A store that is down keeps its place. The planner decides when it has been down for too long.
-        let kept = placed.with(listed.iter().filter(|at| !is_usable(at)).collect());
-        self.best_copyset(|copyset| {
-            let lacking = copyset.without(kept);
+        let kept = placed.with(listed.iter().filter(|at| !self.is_usable(*at)).collect());
+        let rank = |copyset: StoreSet| {
+            let lacking = copyset.without(kept).iter();
             let possible: StoreSet =
-                lacking.iter().filter(|at| is_usable(at) && self.free_slots_in(*at) > 0).collect();
+                lacking.filter(|at| self.is_usable(*at) && self.free_slots_in(*at) > 0).collect();
             let (kept, count) = (copyset.and(kept).len(), self.inner.stores.spread.count_of(copyset));
-            // With 2 replicas, one kept store is in many copysets. The one that has replaced the lost copyset is the emptiest.
+            // A kept store is in many copysets. The one that has replaced the lost copyset is the emptiest.
             (kept + possible.len(), kept, self.space_of(possible), Reverse(count))
-        })
+        };
+        // Ranking a copyset is expensive, and a lane may have hundreds. One of the nearest can usually be completed.
+        let kept_max = self.nearest_copyset(kept).and(kept).len();
+        let nearest = self.best_copyset(|it| (it.and(kept).len() == kept_max).then(|| rank(it)));
+        if rank(nearest).0 == nearest.len() { nearest } else { self.best_copyset(rank) }
     }
 
     /// Returns the stores outside its copyset on which `segment` depends.

@@ -65,9 +65,9 @@ fn crowded_above(total: u32, copysets: usize) -> u32 {
 }
 
 impl<C: Chunks> Segments<C> {
-    /// Returns true if new segments should go to `copyset`, provided that it works and has space.
-    pub(crate) fn is_preferred(&self, copyset: StoreSet) -> bool {
-        self.inner.stores.spread.preferred.get() == copyset && self.is_copyset(copyset)
+    /// Returns the copyset to which new segments should go, provided that it works and has space.
+    pub(super) fn preferred_copyset(&self) -> Option<StoreSet> {
+        Some(self.inner.stores.spread.preferred.get()).filter(|it| self.is_copyset(*it))
     }
 
     /// Returns the copyset to which `segment` is moving off a crowded one.

@@ -109,6 +109,35 @@ fn a_crawling_link_takes_few_steps_per_segment() {
 }
 
 #[test]
+fn the_connections_of_a_node_share_its_link() {
+    for is_sender in [false, true] {
+        let bed = fixture(0, |_| {});
+        let (to, control, server) = (address(bed.server), bed.control.clone(), bed.server);
+        control.limit_link(server, 1_000_000_000);
+        control.limit_link(if is_sender { bed.host } else { server }, 100_000);
+        bed.sim.spawn_on(bed.server, 0, |env| serve_each(env, drain));
+        bed.sim.goal_on(bed.host, 0, move |env| async move {
+            let mut streams = Vec::new();
+            for _ in 0..2 {
+                let stream = env.connect(to).await.expect("a connection");
+                let mut rest = &[7; 100_000][..];
+                while !rest.is_empty() {
+                    let sent = poll_fn(|cx| stream.poll_send(cx, &[IoSlice::new(rest)])).await;
+                    rest = &rest[sent.expect("the window has room")..];
+                }
+                streams.push(stream);
+            }
+            sleep(&env, Duration::from_secs(1)).await;
+            // The turns that have begun count as received.
+            assert!((100_000..=135_000).contains(&control.received_bytes(server)));
+            sleep(&env, Duration::from_secs(1)).await;
+            assert_eq!(control.received_bytes(server), 200_000);
+        });
+        bed.sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
+#[test]
 fn packet_loss_delays_but_does_not_corrupt_data() {
     for seed in 0..10 {
         let bed = fixture(seed, |profile| {

@@ -589,7 +589,7 @@ impl ControlHandle {
         let mut refusal = None;
         for from in sources.into_iter().filter(|_| !current.is_replica_node(to)) {
             let (kind, cause) = (ashlar_state::StoreKind::Replicas, MoveCause::Locality);
-            let replace = Action::ReplaceStore { group: group.clone(), kind, from, to, cause };
+            let replace = Action::ReplaceStore { group: group.clone(), kind, from, skip: 0, to, cause };
             match self.submit(replace).await {
                 Ok(_) => {
                     let impact = "a replica of the group is moving to the node";

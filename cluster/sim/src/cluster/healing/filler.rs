@@ -13,6 +13,7 @@ use crate::nodes::tenant::Tenant;
 
 /// The offset of the filler in its volume, beyond the blocks that other hosts use.
 const START_BYTES: u64 = 4 << 20;
+/// The size of the volume, unless the filler needs more.
 const VOLUME_BYTES: u64 = 32 << 20;
 /// The size of each write.
 pub const PIECE_BYTES: u64 = 64 << 10;
@@ -30,9 +31,9 @@ impl<'a> Filler<'a> {
     /// Grows `volume`, the tenant's first, and writes `bytes` to it.
     pub async fn write(bed: &'a Testbed, tenant: &Tenant, volume: &Rc<Volume>, bytes: u64) -> Self {
         let name = VolumeName::parse(&format!("{}/v1", tenant.name())).expect("a valid name");
-        let resize =
-            Action::ResizeVolume { volume: name.clone(), size_bytes: VOLUME_BYTES, allow_shrink: false };
-        tenant.operator().change(Object::Volume(name), Some(VOLUME_BYTES), resize).await;
+        let size_bytes = VOLUME_BYTES.max((START_BYTES + bytes).next_multiple_of(1 << 20));
+        let resize = Action::ResizeVolume { volume: name.clone(), size_bytes, allow_shrink: false };
+        tenant.operator().change(Object::Volume(name), Some(size_bytes), resize).await;
         let host = tenant.new_host_on(bed.env.clone(), tenant.any_protocol(), volume).await;
         let mut filler = Self { bed, host, volume: Rc::clone(volume), pieces: 0, versions: BTreeMap::new() };
         filler.append(bytes, Duration::ZERO).await;

@@ -14,6 +14,7 @@ pub(super) mod checks;
 pub mod erasure;
 pub(super) mod filler;
 pub(super) mod plan;
+pub mod rebuilds;
 pub mod regressions;
 pub mod scripts;
 pub mod watch;

@@ -190,6 +190,7 @@ async fn return_with_other_store(script: &Script) {
             kind: ashlar_state::StoreKind::Replicas,
             group: group.clone(),
             from,
+            skip: 0,
             to,
             cause: MoveCause::Balance,
         })

@@ -124,8 +124,8 @@ impl Group {
         let mut further_bytes = std::mem::take(self.usage.further_bytes_mut(kind));
         let layout = self.layout_mut(kind);
         further_bytes.resize(layout.copysets.len().saturating_sub(1), 0);
-        for position in (1..layout.copysets.len()).rev() {
-            let masks: Vec<_> = layout.copyset_masks().collect();
+        let masks: Vec<_> = layout.copyset_masks().collect();
+        for position in (1..masks.len()).rev() {
             let Some(equal) = masks[..position].iter().position(|mask| *mask == masks[position]) else {
                 continue;
             };

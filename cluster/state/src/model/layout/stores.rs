@@ -12,8 +12,9 @@ use crate::{NodeId, StoreMove};
 /// Maximum number of stores of one kind of a group. Their numbers are below this value, so that a `u64` can be a set of them.
 pub const STORES_MAX: u8 = 64;
 
-/// Maximum number of copysets of one kind of a group.
-pub const COPYSETS_MAX: usize = 24;
+/// Maximum number of copysets of one kind of a group. With 3 replicas on 48 nodes, the data of each node then has about
+/// 10 other sources besides the owner.
+pub const COPYSETS_MAX: usize = 256;
 
 /// What a store holds. The stores of each kind have a [`Layout`] of their own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -199,7 +200,16 @@ impl Layout {
 
     /// Returns the position of the first copyset with a store on `node`.
     pub fn copyset_with(&self, node: NodeId) -> Option<usize> {
-        (0..self.copysets.len()).find(|position| self.copyset_nodes(*position).any(|other| other == node))
+        self.copysets_with(node).next()
+    }
+
+    /// Returns the positions of the copysets with a store on `node`.
+    pub fn copysets_with(&self, node: NodeId) -> impl Iterator<Item = usize> {
+        let stores = self.mask_of(|store| store.node == node);
+        self.copyset_masks()
+            .enumerate()
+            .filter(move |(_, mask)| mask & stores != 0)
+            .map(|(position, _)| position)
     }
 
     /// Returns the moves whose destination is the store `number`, each with its source.

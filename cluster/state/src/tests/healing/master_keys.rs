@@ -298,6 +298,7 @@ fn balancing_keeps_a_replica_on_a_node_whose_key_source_has_failed() {
         kind: StoreKind::Replicas,
         group: name("db"),
         from,
+        skip: 0,
         to,
         cause: MoveCause::Balance,
     };

@@ -293,6 +293,59 @@ fn most_endangered_groups_heal_first_within_the_limit_of_moves() {
 }
 
 #[test]
+fn one_owner_heals_its_groups_onto_all_nodes_at_once() {
+    let mut world = World::of(&[100, 100, 100, 0, 0, 0]);
+    (0..12).for_each(|number| world.create(N1, &format!("g{number}"), THREE, GIB));
+    (4..=6).for_each(|node| world.add_device(NodeId(node), 100));
+    world.stop(N3, GRACE_MS);
+    assert_eq!(world.step().iter().filter(|it| it.cause == MoveCause::Heal).count(), 12);
+}
+
+#[test]
+fn lost_node_of_a_wide_group_is_healed_at_once_from_and_to_different_nodes() {
+    const COPYSETS: u64 = 69;
+    let mut world = World::of(&[200 << 10; 24]);
+    world.create(N1, "db", THREE, GIB);
+    for count in 1..=COPYSETS {
+        let further_copyset_bytes = vec![1 << 40; count as usize - 1];
+        let bytes = (count << 40) + u64::from(count < COPYSETS) * GIB;
+        world.report("db", GroupUsage { bytes, further_copyset_bytes, ..GroupUsage::default() });
+        world.step();
+    }
+    let copysets = world.group("db").all_copysets();
+    let pairs: BTreeSet<_> = copysets.iter().map(|it| BTreeSet::from([it[1], it[2]])).collect();
+    assert!(pairs.len() as u64 == COPYSETS && copysets.iter().all(|it| it[0] == N1), "{copysets:?}");
+
+    let forecast = world.state.forecast(&Scenario::Lose(N2)).unwrap();
+    let sources: BTreeSet<_> = copysets.iter().filter(|it| it.contains(&N2)).flatten().copied().collect();
+    world.stop(N2, GRACE_MS);
+    let targets: BTreeSet<_> = world.step().iter().filter_map(|it| it.to).collect();
+    assert_eq!((sources.len(), targets.len()), (2 + 6, 6), "{sources:?}, {targets:?}");
+    assert!(targets.is_disjoint(&sources) && world.group("db").layout.regular_store(N2).is_none());
+    assert_eq!(world.group("db").layout.copysets.len() as u64, COPYSETS);
+    assert!(sources.iter().all(|node| (*node == N2) == (forecast.nodes[node].sent_bytes == 0)));
+}
+
+#[test]
+fn a_copyset_that_fits_nowhere_does_not_hold_up_the_others_of_its_node() {
+    let mut world = World::of(&[100, 100, 100, 0]);
+    world.create(N1, "db", THREE, GIB);
+    world.add_device(NodeId(4), 100);
+    world.run(Action::AddCopyset {
+        group: name("db"),
+        kind: StoreKind::Replicas,
+        nodes: vec![N1, N2, NodeId(4)],
+    });
+    let usage =
+        GroupUsage { bytes: 70 * GIB, further_copyset_bytes: vec![10 * GIB], ..GroupUsage::default() };
+    world.report("db", usage);
+    world.create(NodeId(4), "other", ("node", 1), 50 * GIB);
+    world.stop(N2, GRACE_MS);
+    world.step();
+    assert_eq!(world.group("db").all_copysets(), [[N1, N2, N3], [N1, N3, NodeId(4)]]);
+}
+
+#[test]
 fn returning_node_gets_its_replica_back_only_if_little_was_rebuilt() {
     for (rebuild_bytes, second) in [(7 * GIB, N2), (3 * GIB, NodeId(4))] {
         let mut world = World::of(&[1000; 4]);
@@ -492,6 +545,7 @@ fn move_to_a_node_without_a_replica_ends_the_following() {
         kind: StoreKind::Replicas,
         group: name("db"),
         from: N2,
+        skip: 0,
         to,
         cause: MoveCause::Locality,
     });

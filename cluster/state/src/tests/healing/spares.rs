@@ -100,7 +100,14 @@ fn a_spare_is_in_another_failure_domain_than_the_working_stores() {
 fn a_store_that_has_been_a_spare_since_it_was_vacated_stays() {
     let mut world = world(&[100; 3]);
     let (from, to, cause) = (NodeId(2), NodeId(3), crate::MoveCause::Drain);
-    world.run(Action::ReplaceStore { kind: StoreKind::Replicas, group: name("db"), from, to, cause });
+    world.run(Action::ReplaceStore {
+        kind: StoreKind::Replicas,
+        group: name("db"),
+        from,
+        skip: 0,
+        to,
+        cause,
+    });
     let late = vacate(&world.state, "db", 0b10);
     assert_eq!(add_spare(&mut world, 0b1, 0b100), Some(from));
     assert_eq!(world.group("db").layout.stores_on(from), 0b10);

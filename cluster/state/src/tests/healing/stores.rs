@@ -15,7 +15,7 @@ fn world() -> World {
 }
 
 fn replace(from: NodeId, to: NodeId, cause: MoveCause) -> Action {
-    Action::ReplaceStore { kind: StoreKind::Replicas, group: name("db"), from, to, cause }
+    Action::ReplaceStore { kind: StoreKind::Replicas, group: name("db"), from, skip: 0, to, cause }
 }
 
 fn add_copyset(nodes: &[NodeId]) -> Action {

@@ -406,6 +406,7 @@ fn cut_stays_for_each_store_until_that_is_read() {
         kind: StoreKind::Replicas,
         group: name("db"),
         from: N2,
+        skip: 0,
         to: N4,
         cause: MoveCause::Drain,
     };

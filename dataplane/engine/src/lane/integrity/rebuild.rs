@@ -278,12 +278,12 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         };
         let next = || works.borrow_mut().next().filter(|_| self.base.check().is_ok());
         let run_stream = async |_: usize| {
-            while let Some(work) = next() {
+            while let Some(mut work) = next() {
                 busy_streams.update(|count| count + 1);
                 changed.notify();
                 let stopped = self.base.wait_until(|| self.base.check().is_err());
                 let Some(permit) = with_deadline(stopped, take_turn()).await else { return };
-                let copied = self.perform(pass, rank, &work).await;
+                let copied = self.perform(pass, rank, &mut work).await;
                 drop(permit);
                 busy_streams.update(|count| count - 1);
                 if pass.record(&work, copied) {
@@ -314,8 +314,16 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         &self,
         pass: &Pass<'_>,
         rank: RepairRank,
-        work: &Work<C::Chunk>,
+        work: &mut Work<C::Chunk>,
     ) -> Result<bool, LaneError> {
+        // The best copyset for a segment changes as the copysets fill up. Each such change would otherwise cost a further pass.
+        if let Work::Replica(replica) = work {
+            let missing = self.base.segments.missing_replicas(replica.segment);
+            if let Some(other) = missing.iter().next().filter(|_| !missing.contains(replica.store_number)) {
+                replica.store_number = other;
+            }
+        }
+        let work = &*work;
         let store_bit = work.store_bit(self.base.segments.stripes());
         let is_full = || pass.full.get() & store_bit != 0;
         // The slots that are reserved for the lane do not count as free.

@@ -296,7 +296,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
     /// Counts a read of `len` bytes that `took` so long, and waits until the next may start.
     async fn pause(&self, pace: &RefCell<Pace>, bytes_per_second: u64, len: usize, took: Duration) {
         self.counters.borrow_mut().bytes += len as u64;
-        let interval = pace.borrow_mut().interval(len, took).max(read_time(len, bytes_per_second));
+        let interval = pace.borrow_mut().interval(len, took, 1).max(read_time(len, bytes_per_second));
         self.base.sleep(interval.saturating_sub(took)).await;
     }
 

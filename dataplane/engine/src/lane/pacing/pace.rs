@@ -21,8 +21,9 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Returns the time from the start of an I/O of `bytes`, which `took` so long, to the start of the next.
-    pub(crate) fn interval(&mut self, bytes: usize, took: Duration) -> Duration {
+    /// Returns the time from the start of an I/O of `bytes`, which `took` so long, to the start of the next. On a device
+    /// without other work, `depth` of the I/Os are then in flight.
+    pub(crate) fn interval(&mut self, bytes: usize, took: Duration, depth: u32) -> Duration {
         if bytes > self.bytes {
             *self = Self { bytes, fastest: took };
         } else if bytes == self.bytes {
@@ -31,7 +32,7 @@ impl Pace {
         let took = took.min(INTERVAL_MAX);
         let stretched =
             Duration::from_nanos((took.as_nanos().pow(2) / self.fastest.as_nanos().max(1)) as u64);
-        stretched.clamp(took, took * SHARE_DIVISOR_MAX).min(INTERVAL_MAX)
+        (stretched / depth).clamp(took / depth, took * SHARE_DIVISOR_MAX).min(INTERVAL_MAX)
     }
 }
 
@@ -43,10 +44,11 @@ mod tests {
     fn a_slower_response_gets_a_smaller_share_of_the_time() {
         let mut pace = Pace::default();
         let mut interval_us =
-            |bytes, took_us| pace.interval(bytes, Duration::from_micros(took_us)).as_micros();
+            |bytes, took_us| pace.interval(bytes, Duration::from_micros(took_us), 1).as_micros();
         assert_eq!([interval_us(8, 100), interval_us(1, 10), interval_us(8, 100)], [100, 10, 100]);
         assert!((390..=400).contains(&interval_us(8, 200)));
         assert_eq!([interval_us(8, 2000), interval_us(8, 9_000_000)], [16_000, 50_000]);
         assert_eq!((0..200).map(|_| interval_us(8, 1000)).last(), Some(1000), "it is simply slower now");
+        assert_eq!(pace.interval(8, Duration::from_millis(1), 2), Duration::from_micros(500));
     }
 }

@@ -17,6 +17,9 @@ use crate::chunks::RepairRank;
 /// The size of a paced I/O, in bytes. A host's I/O may have to wait for one.
 const PIECE_BYTES: usize = 256 << 10;
 
+/// The pieces in flight on a device that has no other work. With one, the device would be idle during each round trip.
+const PIECE_DEPTH: u32 = 2;
+
 /// The number of chunks that a node copies at a time, for each of its devices. Some wait for the same device.
 const STREAMS_PER_DEVICE: usize = 3;
 
@@ -241,8 +244,9 @@ impl RebuildBudget {
         let output = io.await;
         self.with(|limits| {
             let device = limits.devices.entry((device, direction)).or_default();
-            device.interval =
-                (device.interval * 3 + device.pace.interval(bytes, clock.now().since(began))) / 4;
+            device.interval = (device.interval * 3
+                + device.pace.interval(bytes, clock.now().since(began), PIECE_DEPTH))
+                / 4;
         });
         output
     }

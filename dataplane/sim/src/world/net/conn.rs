@@ -1,6 +1,6 @@
 //! A connection: two one-way pipes, with delivery, retransmission, reset and close.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::Waker;
@@ -8,7 +8,7 @@ use std::task::Waker;
 use crate::event::Kind;
 use crate::rng::{Prng, Rate};
 use crate::world::World;
-use crate::world::net::{ConnId, LinkFault, NetState, Side, name};
+use crate::world::net::{ConnId, LinkFault, NetState, NodeLink, Side, name};
 use crate::world::node::{Crash, NodeId};
 
 /// How long a sender retransmits before it aborts the connection, in nanoseconds.
@@ -16,6 +16,9 @@ const RETRANSMIT_TIMEOUT_NS: u64 = 60_000_000_000;
 
 /// The payload of an Ethernet frame, which is the unit in which a crawling link delivers.
 const PACKET_BYTES: usize = 1448;
+
+/// The most that a connection sends over a limited link before the other connections of its nodes have a turn.
+const TURN_BYTES: usize = 16 << 10;
 
 /// The state of one side's socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +71,8 @@ pub(crate) struct Pipe {
     pub arrived: VecDeque<u8>,
     pub last_due: u64,
     pub stalled_until: u64,
+    /// True if the first segment in flight has had its turn on the links of both nodes.
+    pub has_had_turn: bool,
     /// The end of the last stall for which a delivery has been scheduled.
     pub resumes_at: u64,
     /// The time at which delivery started to fail.
@@ -170,7 +175,9 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
     let (from, to, path) = (conn.ends[side].node, conn.ends[1 - side].node, conn.path);
     let cut = net.is_path_down(from, to, path);
     let fault = net.link_faults.get(&(from, to)).copied();
-    let conn = net.conn(id).expect("the connection was just looked up");
+    let NetState { conns, links, .. } = &mut *net;
+    let conn = conns.get_mut(&id).expect("the connection was just looked up");
+    let is_limited = from != to && [from, to].iter().any(|node| links.contains_key(node));
     loop {
         let [near, far] = if side == 0 { [0, 1] } else { [1, 0] };
         let pipe = &mut conn.ends[near].out;
@@ -195,6 +202,15 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
         let pipe = &mut conn.ends[near].out;
         pipe.stuck_since = None;
         let (due, mut bytes) = pipe.in_flight.pop_front().expect("the front segment was just checked");
+        if is_limited && !std::mem::take(&mut pipe.has_had_turn) {
+            if bytes.len() > TURN_BYTES {
+                pipe.in_flight.push_front((due, bytes.split_off(TURN_BYTES)));
+            }
+            pipe.stalled_until = take_turn(links, [from, to], bytes.len() as u64, now);
+            pipe.has_had_turn = true;
+            pipe.in_flight.push_front((due, bytes));
+            continue;
+        }
         if let Some(LinkFault::Crawls { bytes_per_second }) = fault {
             if bytes.len() > PACKET_BYTES {
                 pipe.in_flight.push_front((due, bytes.split_off(PACKET_BYTES)));
@@ -212,6 +228,19 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
         }
         conn.ends[far].wake_receiver();
     }
+}
+
+/// Queues `bytes` on the links of the sender and of the receiver. Returns the time at which they have passed both.
+fn take_turn(links: &mut BTreeMap<NodeId, NodeLink>, nodes: [NodeId; 2], bytes: u64, now: u64) -> u64 {
+    let mut end = now;
+    for (direction, node) in nodes.iter().enumerate() {
+        let Some(link) = links.get_mut(node) else { continue };
+        link.busy_until[direction] =
+            link.busy_until[direction].max(now) + bytes * 1_000_000_000 / link.bytes_per_second;
+        link.received_bytes += bytes * direction as u64;
+        end = end.max(link.busy_until[direction]);
+    }
+    end
 }
 
 fn retransmit_later(world: &Rc<World>, conn: &mut Conn, id: ConnId, side: Side) {

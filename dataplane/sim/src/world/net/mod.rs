@@ -8,6 +8,7 @@
 //! * segments are delayed with a long tail but stay in order, and loss appears as a longer delay;
 //! * a direction stalls for seconds;
 //! * a link passes only small packets, or crawls ([`LinkFault`]);
+//! * the connections of a node share the bandwidth of its link, in each direction, if a test limits that;
 //! * a connection is reset at any point, and the two sides notice at different times, with or without the
 //!   bytes that were in flight;
 //! * after a power failure the peer gets no response until its retransmissions time out or the node restarts
@@ -57,6 +58,16 @@ pub enum LinkFault {
     },
 }
 
+/// The link of a node whose bandwidth is limited.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct NodeLink {
+    /// The rate of each direction; not 0.
+    pub bytes_per_second: u64,
+    /// The times in nanoseconds until which it is sending and receiving.
+    pub busy_until: [u64; 2],
+    pub received_bytes: u64,
+}
+
 /// All connections and listeners.
 pub(crate) struct NetState {
     pub seed: u64,
@@ -64,6 +75,7 @@ pub(crate) struct NetState {
     pub listeners: BTreeMap<u64, ListenerState>,
     /// The number of successful sends on TCP connections, by sender and receiver.
     pub sends: BTreeMap<NodeId, BTreeMap<NodeId, u64>>,
+    pub links: BTreeMap<NodeId, NodeLink>,
     down_paths: BTreeSet<(NodeId, NodeId, Option<u8>)>,
     link_faults: BTreeMap<(NodeId, NodeId), LinkFault>,
     faults_disabled: bool,
@@ -88,6 +100,7 @@ impl NetState {
             conns: BTreeMap::new(),
             listeners: BTreeMap::new(),
             sends: BTreeMap::new(),
+            links: BTreeMap::new(),
             down_paths: BTreeSet::new(),
             link_faults: BTreeMap::new(),
             faults_disabled: false,

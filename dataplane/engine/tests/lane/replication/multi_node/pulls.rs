@@ -122,7 +122,7 @@ async fn rebuild_from_corrupt_sources(cluster: Cluster) {
 #[test]
 fn a_corrupt_source_never_becomes_a_replica() {
     let run = |seed, planted| {
-        let configure = |config: &mut LaneConfig| {
+        let configure = |config: &mut Setup| {
             with_default_sizes(config);
             config.planted = planted;
         };

@@ -84,7 +84,7 @@ fn a_replica_is_copied_in_large_reads_within_the_budget_of_its_new_node() {
 }
 
 /// The size of the volume whose replica is rebuilt under load.
-const LOADED_BYTES: u64 = 64 << 20;
+const LOADED_BYTES: u64 = 192 << 20;
 
 impl Cluster {
     /// Returns the 99th percentile of the latency of random reads and writes at depth 4, while `work` runs.
@@ -116,7 +116,7 @@ impl Cluster {
 /// bandwidth of the new node's disks, and the factor by which it raises the host's p99.
 fn rebuild_under_load(devices: usize, is_paced: bool) -> (f64, f64) {
     let result = Rc::new(Cell::new(None));
-    let (size, measured) = (Size { nodes: 3, devices, slots: 160, slot_bytes: 1 << 20 }, Rc::clone(&result));
+    let (size, measured) = (Size { nodes: 3, devices, slots: 60, slot_bytes: 4 << 20 }, Rc::clone(&result));
     script_on(size, 1, with_default_sizes, move |cluster| async move {
         // An NVMe disk with 2 GB/s and 80 us, slowed down until this network is no bottleneck.
         let (latency_mean, bytes_per_second) = (Duration::from_micros(3200), 50_000_000);
@@ -142,7 +142,7 @@ fn rebuild_under_load(devices: usize, is_paced: bool) -> (f64, f64) {
         cluster.notice_crashes().await;
         let lane = cluster.open(None).await.unwrap();
         let (budget, bytes) = (cluster.process(0).budget.clone(), lane.replication_status().rebuild_bytes);
-        let rebuild = async { assert!(lane.rebuild_within(&budget, |_, _| {}).await.unwrap() > 60) };
+        let rebuild = async { assert!(lane.rebuild_within(&budget, |_, _| {}).await.unwrap() > 40) };
         let (during, time) = cluster.timed(cluster.p99_during(&lane, rebuild)).await;
         assert_eq!(lane.replication_status().degraded_segments, 0);
         let share = bytes as f64 / time.as_secs_f64() / (bytes_per_second * devices as u64) as f64;
@@ -159,7 +159,8 @@ fn a_rebuild_scales_with_the_devices_and_yields_to_hosts() {
         "share of the disks' rate and rise of p99: {few:.2?} with 2 devices, {many:.2?} with 8, {unpaced:.2?} unpaced"
     );
     assert!(8.0 * many.0 >= 2.5 * 2.0 * few.0);
-    assert!(few.1 <= 3.0 && many.1 <= 3.0 && unpaced.1 > few.1);
+    assert!(few.0 >= 0.5 && many.0 >= 0.4);
+    assert!(few.1 <= 2.0 && many.1 <= 2.0 && unpaced.1 > 2.0);
 }
 
 #[test]
