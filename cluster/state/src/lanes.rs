@@ -1,4 +1,4 @@
-//! The recovery metadata of lanes, and the epochs and segment numbers that were issued to their writers.
+//! The recovery metadata of lanes, their space reservations, and the epochs and segment numbers that were issued to their writers.
 
 use std::collections::BTreeMap;
 
@@ -45,6 +45,8 @@ pub struct Lanes {
     lane_writers: Map<GroupId, BTreeMap<u16, LaneWriter>>,
     /// At most [`CUTS_PER_NODE_MAX`] per lane and node, in the order of their arrival.
     cuts: Map<GroupId, Vec<LaneCut>>,
+    /// See [`Self::reservation`].
+    reservations: Map<GroupId, BTreeMap<u8, u32>>,
 }
 
 impl Lanes {
@@ -53,8 +55,20 @@ impl Lanes {
         lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
         lane_writers: Map<GroupId, BTreeMap<u16, LaneWriter>>,
         cuts: Map<GroupId, Vec<LaneCut>>,
+        reservations: Map<GroupId, BTreeMap<u8, u32>>,
     ) -> Self {
-        Self { lanes, lane_writers, cuts }
+        Self { lanes, lane_writers, cuts, reservations }
+    }
+
+    /// Returns the space that `lane` has reserved for its thick volumes: the number of chunks that it may have in each store,
+    /// including its existing ones, by the store's number. Returns `None` if it has reserved none.
+    pub fn reservation(&self, lane: GroupId) -> Option<&BTreeMap<u8, u32>> {
+        self.reservations.get(&lane)
+    }
+
+    /// Returns the [reservation](Self::reservation) of each lane that has one.
+    pub fn reservations(&self) -> &Map<GroupId, BTreeMap<u8, u32>> {
+        &self.reservations
     }
 
     /// Returns the recovery metadata of all lanes, by group and lane index.
@@ -255,6 +269,13 @@ impl Lanes {
                 let end = end.ok_or_else(|| exhausted("segment numbers"))?;
                 self.update_writer(group, lane, |writer| writer.segments_end = end);
             }
+            LaneUpdate::ReserveSpace { epoch, .. } if *epoch < newest => return fenced(*epoch),
+            LaneUpdate::ReserveSpace { chunks, .. } => {
+                if chunks.keys().any(|number| *number >= crate::STORES_MAX) {
+                    return Err(Reason::new(ApiErrorKind::Invalid, "the reservation names an invalid store"));
+                }
+                self.reservations.set(group, chunks.clone(), !chunks.is_empty());
+            }
             LaneUpdate::AddSpare { .. } => unreachable!("a spare belongs to the group, and not to its lane"),
             LaneUpdate::Written => {
                 let was_unwritten = catalog.mark_written(group);
@@ -358,6 +379,7 @@ impl Lanes {
             self.lanes.remove(&lane);
             self.lane_writers.remove(&lane);
             self.cuts.remove(&lane);
+            self.reservations.remove(&lane);
         }
     }
 
@@ -368,9 +390,8 @@ impl Lanes {
         })?;
         let exists =
             |lane: &GroupId| catalog.group_of_lane(*lane).is_some_and(|(_, group)| group.has_lanes());
-        ensure(self.lanes.keys().chain(self.lane_writers.keys()).chain(self.cuts.keys()).all(exists), || {
-            "a lane belongs to no group".into()
-        })
+        let lanes = self.lanes.keys().chain(self.lane_writers.keys()).chain(self.cuts.keys());
+        ensure(lanes.chain(self.reservations.keys()).all(exists), || "a lane belongs to no group".into())
     }
 }
 
@@ -525,6 +546,24 @@ mod tests {
         assert_eq!(lane.update(&LaneUpdate::EndDoubt { epoch: 2 }), Ok(1));
         assert_eq!(lane.lanes.writer(lane.group.id, 0).doubt, None);
         assert_eq!(lane.update(&LaneUpdate::EndDoubt { epoch: 2 }), Ok(0));
+    }
+
+    #[test]
+    fn a_reservation_needs_the_newest_epoch_and_is_deleted_with_its_group() {
+        let mut state = State::default();
+        run(&mut state, [Action::AddDevice(new_device("/d")), Action::CreateVolume(log_volume("db"))]);
+        let group = state.catalog().groups()[&name("db")].id;
+        let reserve = |epoch, store| LaneUpdate::ReserveSpace { epoch, chunks: [(store, 9)].into() };
+        assert_eq!(update(&mut state, LaneUpdate::IssueEpoch { above: 1 }), Ok(1));
+        assert_eq!(update(&mut state, reserve(1, 0)), Err(ApiErrorKind::Conflict));
+        assert_eq!(update(&mut state, reserve(2, STORES_MAX)), Err(ApiErrorKind::Invalid));
+        assert_eq!(update(&mut state, reserve(2, 0)), Ok(1));
+        assert_eq!(
+            State::decode(&state.encode()).unwrap().lanes().reservation(group),
+            Some(&[(0, 9)].into())
+        );
+        run(&mut state, [Action::DeleteVolume { volume: volume_name("db") }]);
+        assert!(state.lanes().reservations().is_empty());
     }
 
     #[test]

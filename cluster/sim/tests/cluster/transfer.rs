@@ -64,3 +64,13 @@ fn encoding_waits_at_the_host_reserve() {
 fn encoding_waits_for_space() {
     run_seeds(1, &[], space::encoding);
 }
+
+#[test]
+fn reservation_survives_a_restart() {
+    run_seeds(1, &[], space::reservation_of_a_closed_group);
+}
+
+#[test]
+fn reservation_ends_despite_a_restart() {
+    run_seeds(1, &[], space::release_during_a_restart);
+}

@@ -55,6 +55,8 @@ pub(super) struct StoredState {
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     lane_cuts: Map<GroupId, Vec<LaneCut>>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
+    lane_reservations: Map<GroupId, BTreeMap<u8, u32>>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
     incarnations: Map<NodeId, u64>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     reassignments: Map<NodeId, GroupId>,
@@ -137,6 +139,7 @@ impl StoredState {
             lanes: lanes.records().clone(),
             lane_writers: lanes.writers().clone(),
             lane_cuts: lanes.all_cuts().clone(),
+            lane_reservations: lanes.reservations().clone(),
             incarnations: membership.incarnations().clone(),
             reassignments: membership.reassignments().clone(),
             capacities: membership.capacities().clone(),
@@ -184,7 +187,7 @@ impl StoredState {
             event_log: self.event_log,
             catalog: Catalog::new(&devices, self.groups, self.volumes),
             devices,
-            lanes: Lanes::new(self.lanes, self.lane_writers, self.lane_cuts),
+            lanes: Lanes::new(self.lanes, self.lane_writers, self.lane_cuts, self.lane_reservations),
             operations: Operations::new(self.operations, self.last_operation),
             exports: Exports::new(
                 self.targets,

@@ -15,9 +15,12 @@
 //! | a snapshot or volume is reclaimed | shrinks; the exclusive data of thick volumes is recounted |
 //!
 //! A reflink would share a thick volume's blocks, so copies from and to thick volumes copy the data instead.
+//!
+//! A pool keeps reservations only in memory. The coordinator therefore records them too, for the nodes that restart.
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
@@ -29,6 +32,8 @@ use crate::lane::base::Base;
 use crate::lane::maps::Maps;
 use crate::lane::requests::{Request, Requests};
 use crate::lane::state::VolumeNumber;
+use crate::log::Coordinator;
+use crate::rw_lock::RwLock;
 
 /// The fraction of the reserved segments that data may fill.
 const UTILISATION_MAX: (u64, u64) = (4, 5);
@@ -36,6 +41,9 @@ const UTILISATION_MAX: (u64, u64) = (4, 5);
 /// Segments reserved in addition to those for data: the log, map and checkpoint segments that are open or
 /// about to be deleted.
 const OVERHEAD_SEGMENTS: u32 = 8;
+
+/// The shortest time between two records of a reservation that changes by itself, as thin volumes of the lane are written.
+const RECORD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A guard for bytes reserved in addition to the lane's worst-case usage.
 #[must_use = "the reservation is released when this is dropped"]
@@ -116,6 +124,7 @@ pub(crate) struct SpaceReservation<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
     requests: Rc<Requests<E, C>>,
     maps: Rc<Maps<E, C>>,
+    coordinator: Rc<dyn Coordinator>,
 
     /// Segments reserved on the stores.
     reserved: Cell<u32>,
@@ -126,19 +135,31 @@ pub(crate) struct SpaceReservation<E: Env, C: Chunks> {
     /// True while a task holds the [`ReservationLock`].
     is_locked: Cell<bool>,
     unlocked: WaitList,
+    /// True if the coordinator's record may differ from the reservation.
+    is_unrecorded: Cell<bool>,
+    /// Held while the coordinator records the reservation, so that an older record cannot overtake a newer one.
+    recording: RwLock,
 }
 
 impl<E: Env, C: Chunks> SpaceReservation<E, C> {
-    pub(crate) fn new(base: &Rc<Base<E, C>>, requests: &Rc<Requests<E, C>>, maps: &Rc<Maps<E, C>>) -> Self {
+    pub(crate) fn new(
+        base: &Rc<Base<E, C>>,
+        requests: &Rc<Requests<E, C>>,
+        maps: &Rc<Maps<E, C>>,
+        coordinator: &Rc<dyn Coordinator>,
+    ) -> Self {
         Self {
             base: Rc::clone(base),
             requests: Rc::clone(requests),
             maps: Rc::clone(maps),
+            coordinator: Rc::clone(coordinator),
             reserved: Cell::default(),
             claimed_bytes: Cell::default(),
             is_snapshotting: Cell::default(),
             is_locked: Cell::default(),
             unlocked: WaitList::default(),
+            is_unrecorded: Cell::new(true),
+            recording: RwLock::default(),
         }
     }
 
@@ -185,6 +206,7 @@ impl<E: Env, C: Chunks> SpaceReservation<E, C> {
             // Other stores may have granted it.
             Err(_) => _ = self.base.segments.reserve_space(self.segments(), true).await,
         }
+        self.is_unrecorded.set(true);
         granted
     }
 
@@ -192,6 +214,37 @@ impl<E: Env, C: Chunks> SpaceReservation<E, C> {
     pub(crate) async fn renew(&self) {
         let _lock = self.lock().await;
         let _ = self.base.segments.reserve_space(self.segments(), true).await;
+        self.is_unrecorded.update(|it| it || self.is_active());
+    }
+
+    /// Has the coordinator record the reservation. [`Self::record_changes`] repeats that after a failure.
+    pub(crate) async fn record(&self) {
+        let _recording = self.recording.exclusive().await;
+        if !self.is_unrecorded.get() {
+            return;
+        }
+        let lock = self.lock().await;
+        self.is_unrecorded.set(false);
+        let chunks = self.base.segments.reserved_chunks(self.segments());
+        drop(lock);
+        match self.coordinator.record_reservation(self.base.id, self.base.epoch, chunks).await {
+            // A node that has restarted since the decrease has taken the larger reservation from the previous record.
+            Ok(true) => self.renew().await,
+            Ok(false) => {}
+            Err(_) => self.is_unrecorded.set(true),
+        }
+    }
+
+    /// Records each change of the reservation, until the lane is closed or has failed.
+    pub(crate) async fn record_changes(&self) {
+        let record_next = async || {
+            self.unlocked.wait_until(|| self.is_unrecorded.get()).await;
+            Box::pin(self.record()).await;
+            if self.is_active() || self.is_unrecorded.get() {
+                self.base.sleep(RECORD_INTERVAL).await;
+            }
+        };
+        while self.base.unless_stopped(record_next()).await {}
     }
 
     /// Returns how many more bytes fit in a reservation of `segments`, beyond the worst-case usage and the

@@ -121,6 +121,16 @@ pub trait Coordinator: 'static {
         Box::pin(ready(true))
     }
 
+    /// Durably records the space reservation of the writer with `epoch`: the number of chunks in each store, by its number.
+    /// A node that restarts takes the reservation from that record. Returns true if a store has less than was recorded before.
+    ///
+    /// # Errors
+    /// [`CommitError`]; the reservation may have been recorded nevertheless.
+    fn record_reservation(&self, lane: LaneId, epoch: Epoch, chunks: BTreeMap<u8, u32>) -> Commit<bool> {
+        let _ = (lane, epoch, chunks);
+        Box::pin(ready(Ok(false)))
+    }
+
     /// Commits that a previously unwritten lane now has data, so that it is not mistaken for an empty one
     /// while its devices are missing. Completes when the commit is durable.
     ///

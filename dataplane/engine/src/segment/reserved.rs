@@ -1,5 +1,7 @@
 //! The division of a lane's space reservation among its stores.
 
+use std::collections::BTreeMap;
+
 use super::Segments;
 use crate::chunks::{Chunks, Reservation, StoreError};
 use crate::ids::{STORES_MAX, StoreSet};
@@ -67,6 +69,15 @@ impl<C: Chunks> Segments<C> {
         let responses = self.join_stores(self.timer(), requests).await;
         let granted = responses.into_iter().filter_map(|(_, response)| response.ok());
         granted.min_by_key(|granted| granted.err().unwrap_or(u32::MAX))
+    }
+
+    /// Returns the number of chunks that a reservation of `segments` has in each store, by its number.
+    pub(crate) fn reserved_chunks(&self, segments: u32) -> BTreeMap<u8, u32> {
+        let shares = match &*self.inner.reserved.borrow() {
+            Some(shares) => (0..).zip(**shares).collect(),
+            None => Vec::from_iter(self.layout().copysets[0].iter().map(|at| (at, segments))),
+        };
+        shares.into_iter().filter(|(_, chunks)| *chunks > 0).collect()
     }
 
     /// Returns the number of chunks that are reserved in a store, if the lane has several copysets, and otherwise 0.

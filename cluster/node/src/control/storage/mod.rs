@@ -17,6 +17,7 @@
 //! | `describer` | the descriptions of the groups on the devices |
 //! | `audit` | comparing the stored data with a state that was recovered |
 //! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
+//! | `reservations` | the space of thick volumes across a restart |
 //! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
 //! | `transfer` | reads of snapshots and writes of imports |
 //! | `clones` | flattening clones, and deleting unused bases |
@@ -47,6 +48,7 @@ mod placement;
 mod recorder;
 mod replicas;
 mod report;
+mod reservations;
 mod snapshots;
 mod transfer;
 mod volumes;
@@ -252,6 +254,7 @@ impl<P: Platform> NodeStorage<P> {
         env.spawn(counters::sample::<P>(env.clone(), dispatcher.clone(), self.counters()));
         env.spawn(corruption::watch::<P>(env.clone(), dispatcher.clone(), self.control.clone()));
         self.recorder.start_describing();
+        reservations::restore(dispatcher, state).await;
         self.devices.open_all(state, drop_newer).await;
         // Abandoned devices may have been forgotten.
         let state = &self.control.state();

@@ -52,7 +52,9 @@ impl<P: Platform> Snapshots<P> {
                 engine.lanes().lane(key).ok_or(LaneError::Closed)?.snapshot().await
             })
         };
-        number.await?.map(u64::from).map_err(reason)
+        let number = number.await?.map_err(reason)?;
+        super::reservations::record(&self.dispatcher, group).await;
+        Ok(number.into())
     }
 
     /// Deletes a snapshot from the lanes that have it. Returns false if a lane has refused that.

@@ -49,10 +49,14 @@ impl LogVolumes {
     }
 
     async fn create_parts(&self, new: LogVolume) -> Result<(), Reason> {
-        let (group, volume) = (new.group, VolumeId(new.volume.0));
+        let (group, volume, is_thick) = (new.group, VolumeId(new.volume.0), new.thick);
         let results =
             self.dispatcher.on_group(group, async move |engine, lane| create_part(engine, lane, &new).await);
-        self.undo_if_partial(group, volume, results.await?).await
+        self.undo_if_partial(group, volume, results.await?).await?;
+        if is_thick {
+            super::reservations::record(&self.dispatcher, group).await;
+        }
+        Ok(())
     }
 
     /// Creates a clone within the group of its snapshot.
@@ -148,7 +152,10 @@ impl LogVolumes {
             .on_group(group, async move |engine, lane| grow_part(engine, lane, volume, size_bytes).await)
             .await?;
         let old_sizes: Vec<_> = results.iter().map(|result| *result.as_ref().ok()?).collect();
-        let Some(reason) = results.into_iter().find_map(Result::err) else { return Ok(()) };
+        let Some(reason) = results.into_iter().find_map(Result::err) else {
+            super::reservations::record(&self.dispatcher, group).await;
+            return Ok(());
+        };
         // Release the space that the other lanes have reserved.
         let undone = self.dispatcher.on_group(group, async move |engine, lane| match old_sizes[lane.index] {
             Some(size_bytes) => resize_part(engine, lane.key, volume, size_bytes).await,

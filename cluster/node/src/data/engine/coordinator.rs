@@ -1,6 +1,7 @@
 //! The coordinator of the engine's logs. It persists the lane records in the control state, where recovery
 //! finds them regardless of which devices are missing.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -160,6 +161,18 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
 
     fn record(&self, lane: LaneId) -> Option<LaneRecord> {
         self.control.state().lanes().record(GroupId(lane.key.0), lane.index).map(engine_lane_record)
+    }
+
+    fn record_reservation(&self, lane: LaneId, epoch: Epoch, chunks: BTreeMap<u8, u32>) -> Commit<bool> {
+        let recorded =
+            self.control.state().lanes().reservation(GroupId(lane.key.0)).cloned().unwrap_or_default();
+        let has_shrunk = recorded.iter().any(|(store, before)| chunks.get(store) < Some(before));
+        let commit = (recorded != chunks)
+            .then(|| self.submit(lane, LaneUpdate::ReserveSpace { epoch: epoch.0, chunks }));
+        Box::pin(async move {
+            let Some(commit) = commit else { return Ok(false) };
+            commit.await.map(|()| has_shrunk)
+        })
     }
 
     fn commit_written(&self, lane: LaneId) -> Commit {

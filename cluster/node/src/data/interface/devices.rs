@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::service::LocalBoxFuture;
-use ashlar_engine::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
+use ashlar_engine::chunks::{ChunkStat, Chunks, Ordinals, StoreError, StoreInfo};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use ashlar_engine::store::pool::{Capacity, Pool, PoolDevice, PoolError};
 use ashlar_engine::store::{Attachment, BackingReport, OpenError, StateError, StoreStatus, StoredState};
@@ -89,6 +89,7 @@ interface! {
         fn writable_devices(&self) -> usize;
         fn accepts_chunks(&self, device: Uuid) -> bool;
         fn reserved_chunks(&self) -> u64;
+        fn restore_reservation(&self, lane: LaneId, segments: u32, ordinals: Ordinals);
         fn capacity(&self, replicas: u8, reclaimable_bytes: &BTreeMap<Uuid, u64>) -> Capacity;
         async fn apportion(&self, bytes_by_lane: &'a BTreeMap<LaneKey, u64>) -> BTreeMap<Uuid, u64>;
 

@@ -132,6 +132,7 @@ interface! {
         async fn closed(&self);
         async fn prepare_close(&self);
         async fn set_compression(&self, method: Compression) -> LaneResult;
+        async fn record_reservation(&self);
 
         fn number_of(&self, id: VolumeId) -> Option<VolumeNumber>;
         async fn resize_volume(&self, volume: VolumeNumber, size_bytes: u64) -> LaneResult;

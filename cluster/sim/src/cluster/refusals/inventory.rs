@@ -22,6 +22,7 @@ const BOOKKEEPING: &[&[&str]] = &[
     &["capacities"],
     &["groups", "*", "usage"],
     &["lane_cuts"],
+    &["lane_reservations"],
     &["lane_writers"],
     &["lanes"],
 ];

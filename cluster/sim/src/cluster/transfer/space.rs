@@ -1,6 +1,7 @@
 //! Background work that outgrows the pool of one small node, which does not own the group. The scripts submit their actions
 //! without the admission of the API, as if hosts had taken the space after that admission.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_api::codes;
@@ -53,7 +54,7 @@ fn run(
     measured.map(|(report, _)| report)
 }
 
-fn small_node(script: &Script) -> &Machine {
+fn small_node(script: &Script) -> &Rc<Machine> {
     script.bed.machines.last().expect("the cluster has nodes")
 }
 
@@ -350,5 +351,83 @@ pub fn encoding_in_a_large_pool(seed: u64) -> Result<Report, Failure> {
         let is_encoded = || script.group().usage.shard_bytes > 6 * MIB;
         script.bed.in_time("encoding", script.bed.wait_until(is_encoded)).await;
         filler.verify().await;
+    })
+}
+
+/// Restarts a node without one of its disks, so that its thick group stays closed. Another group must not get the space of
+/// that group. The reservation has grown just before the crash.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn reservation_of_a_closed_group(seed: u64) -> Result<Report, Failure> {
+    run("reservation_survives", seed, 2, 400, async |script| {
+        let (bed, node) = (&script.bed, small_node(script));
+        set_policy(script, Some(3), None).await;
+        bed.await_health().await;
+        let disk = bed.control.disk("second", node.plan.disk);
+        node.bays.plug("/dev/second", disk);
+        let thick = |name: &str, size_bytes| NewVolume {
+            backing: Backing::Log { thick: true },
+            size_bytes: Some(size_bytes),
+            ..new_volume(script, name)
+        };
+        let closed = NewVolume {
+            replicas: Some(1),
+            failure_domain: Some(FailureDomain::Device),
+            ..thick("closed", MIB)
+        };
+        let volume = closed.name.clone();
+        let grow = Action::ResizeVolume { volume: volume.clone(), size_bytes: 48 * MIB, allow_shrink: false };
+        let created = node.call(async move |control| {
+            control.add_device("/dev/second".into(), None, false).await?;
+            control.submit_on(Action::CreateVolume(closed), Some(control.state().local_node())).await?;
+            control.submit(grow).await.map(drop)
+        });
+        created.await.expect("the node stays up").expect("the volume fits");
+
+        node.crash(Crash::Power);
+        let path = node.bays.unplug(&bed.control, disk);
+        node.start();
+        bed.in_time("the restart", bed.wait_until(|| node.is_ready())).await;
+        // The owner of the other group reconnects.
+        bed.sleep(SETTLING_TIME).await;
+        let rival = || Action::CreateVolume(thick("g/rival", 48 * MIB));
+        let refused = bed.submit(rival()).await.map(|result| result.map_err(|error| error.kind));
+        script.ensure("space", refused == Some(Err(ApiErrorKind::NoSpace)), format!("{refused:?}")).await;
+
+        node.bays.plug(&path, disk);
+        bed.await_health().await;
+        script.submit(Action::DeleteVolume { volume }).await;
+        script.submit(rival()).await;
+    })
+}
+
+/// Restarts a node while the reservation of a group on it is being released. The node must not keep that reservation.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn release_during_a_restart(seed: u64) -> Result<Report, Failure> {
+    run("reservation_ends", seed, 2, 400, async |script| {
+        let (bed, node) = (&script.bed, small_node(script));
+        set_policy(script, Some(3), None).await;
+        bed.await_health().await;
+        let new = NewVolume { backing: Backing::Log { thick: true }, ..new_volume(script, "g/thick") };
+        let (before, volume) = (small_pool(script).await, new.name.clone());
+        script.submit(Action::CreateVolume(new)).await;
+        script.submit(Action::DeleteVolume { volume }).await;
+        // The owner records the release only at the end of its interval, so the node restarts with the old record.
+        let released = async {
+            while small_pool(script).await.free_bytes + 8 * MIB < before.free_bytes {
+                bed.sleep(Duration::from_millis(20)).await;
+            }
+        };
+        bed.in_time("the release", released).await;
+        bed.sleep_below(Duration::from_millis(500)).await;
+        node.crash(Crash::Process);
+        node.start();
+        bed.await_health().await;
+        bed.sleep(SETTLING_TIME).await;
+        let pool = small_pool(script).await;
+        script.ensure("space", pool.free_bytes + 8 * MIB > before.free_bytes, format!("{pool:?}")).await;
     })
 }

@@ -1,6 +1,8 @@
 //! What the storage engine must know about a lane regardless of which device is missing: where its checkpoint and its
 //! log are, and who may write.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::NodeId;
@@ -205,6 +207,13 @@ pub enum LaneUpdate {
         epoch: u64,
         /// The lowest acceptable number.
         first: u64,
+    },
+    /// Replace the record of the space that the lane has reserved for its thick volumes.
+    ReserveSpace {
+        /// The writer's epoch.
+        epoch: u64,
+        /// See [`Lanes::reservation`](crate::Lanes::reservation).
+        chunks: BTreeMap<u8, u32>,
     },
     /// Make a node a [spare](crate::StoreRole::Spare) of the lane's group, unless it is one. The group's epoch continues.
     AddSpare {

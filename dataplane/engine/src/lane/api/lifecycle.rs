@@ -63,6 +63,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             join(tasks).await;
         });
         this.spawn(async |lane| lane.stores.follow_layout().await);
+        this.spawn(async |lane| lane.reservation.record_changes().await);
         this.spawn(async |lane| lane.space.serve_gc_requests().await);
         this
     }

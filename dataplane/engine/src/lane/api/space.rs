@@ -226,6 +226,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
     }
 
+    /// Has the coordinator record the lane's space reservation now. The lane would otherwise do that within seconds.
+    pub async fn record_reservation(&self) {
+        self.0.reservation.record().await;
+    }
+
     /// Returns how many of the lane's `chunks` compaction can release. Slots that would only return to the
     /// lane's own reservation do not count.
     fn reclaimable_chunks(&self, chunks: u64, garbage: Garbage) -> u64 {

@@ -119,7 +119,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
         let segment_reader = Rc::new(SegmentReader::new(&base, &pools, &findings));
         let dedup = Rc::new(DedupClient::new(&base, &maps));
         let reader = Rc::new(Reader::new(&base, &pools, &parents, &fetcher, &maps, &dedup));
-        let reservation = Rc::new(SpaceReservation::new(&base, &requests, &maps));
+        let reservation = Rc::new(SpaceReservation::new(&base, &requests, &maps, coordinator));
         let headroom = Rc::new(Headroom::new(&base, &requests, &space));
         let batches = Rc::new(BatchWriter::new(&base, &pools, &space));
         let relocations = Rc::new(Relocations::new(&batches));

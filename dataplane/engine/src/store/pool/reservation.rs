@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::PoolInner;
-use crate::chunks::Reservation;
+use super::{Pool, PoolInner};
+use crate::chunks::{Ordinals, Reservation};
 use crate::ids::{ChunkId, LaneId};
 
 /// The space reservation of each lane.
@@ -25,6 +25,16 @@ pub(super) type Reservations = BTreeMap<LaneId, Reservation>;
 
 /// The number of outstanding reserved segments, by replica count.
 pub(super) type Demands = BTreeMap<u8, u64>;
+
+impl<E: Env, D: Disk> Pool<E, D> {
+    /// Reserves `segments` for a lane that has `ordinals` here, whether or not the space is available. A node does that for each
+    /// reservation from before its restart, before it serves any lane. The lane's next request replaces the reservation.
+    pub fn restore_reservation(&self, lane: LaneId, segments: u32, ordinals: Ordinals) {
+        self.inner.ordinals.borrow_mut().insert(lane, ordinals);
+        let reservation = Reservation { segments, replicas: ordinals.replicas() as u8 };
+        self.inner.reserve_space(lane, reservation, true).expect("a forced reservation succeeds");
+    }
+}
 
 impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Replaces the space reservation of `lane`. With `force`, succeeds even if the space is not available
