@@ -26,6 +26,8 @@ pub(crate) struct Values {
     #[serde(deserialize_with = "value::pci")]
     pci: Option<PathBuf>,
     backend: Backend,
+    #[serde(deserialize_with = "value::device_class")]
+    class: Option<String>,
 }
 
 /// Returns the devices of a file, and reports their errors. `deserialize` reads one table.
@@ -68,7 +70,7 @@ pub(crate) fn read_all<'a>(
 
 /// Combines the values of the table at `header`. Also returns the span of the device's path.
 fn combine(
-    Values { path, file, size, pci, backend }: Values,
+    Values { path, file, size, pci, backend, class }: Values,
     table: &DeTable<'_>,
     header: Range<usize>,
     errors: &Errors<'_>,
@@ -81,7 +83,7 @@ fn combine(
                 errors.add(span, message, Some("remove one of them".to_owned()));
             }
         }
-        return Some((Device::Path { path: pci?, backend: Backend::Auto }, span));
+        return Some((Device::Path { path: pci?, backend: Backend::Auto, class }, span));
     }
     let is_known = |key: &str| keys::keys_of(keys::DEVICE).contains(&key);
     match (span_of("path"), span_of("file")) {
@@ -104,7 +106,7 @@ fn combine(
                 let message = "`device.size` applies only to a `file`; a `path` is used in full";
                 errors.add(span, message.to_owned(), Some("remove it".to_owned()));
             }
-            Some((Device::Path { path: path?, backend }, span))
+            Some((Device::Path { path: path?, backend, class }, span))
         }
         (None, Some(span)) => {
             if span_of("size").is_none() {
@@ -115,7 +117,7 @@ fn combine(
                 let message = "`device.backend` applies only to the `path` of an NVMe disk";
                 errors.add(span, message.to_owned(), Some("remove it".to_owned()));
             }
-            Some((Device::File { path: file?, size: size? }, span))
+            Some((Device::File { path: file?, size: size?, class }, span))
         }
     }
 }
@@ -126,20 +128,31 @@ mod tests {
     use crate::Config;
 
     fn disk(backend: Backend) -> Device {
-        Device::Path { path: "/dev/nvme1n1".into(), backend }
+        Device::Path { path: "/dev/nvme1n1".into(), backend, class: None }
     }
 
     #[test]
     fn devices_are_read_in_their_order() {
         let text = "[[device]]\npath = \"/dev/nvme1n1\"\n[[device]]\nfile = \"disk0\"\nsize = \"2GiB\"\n";
         let config = Config::parse("f", text).unwrap();
-        let file = Device::File { path: "disk0".into(), size: Bytes::from_mib(2048) };
+        let file = Device::File { path: "disk0".into(), size: Bytes::from_mib(2048), class: None };
         assert_eq!(config.devices, [disk(Backend::Block), file]);
         let inline = "device = [{ path = \"/dev/nvme1n1\" }]";
         assert_eq!(Config::parse("f", inline).unwrap().devices, config.devices[..1]);
         let auto = "device = [{ path = \"/dev/nvme1n1\", backend = \"auto\" }]";
         assert_eq!(Config::parse("f", auto).unwrap().devices, [disk(Backend::Auto)]);
         assert_eq!(Config::parse("f", "device = []").unwrap().devices, []);
+    }
+
+    #[test]
+    fn a_class_is_the_name_of_one_kind_of_device() {
+        let parse = |class: &str| {
+            Config::parse("f", &format!("[[device]]\npath = \"/dev/sdb\"\nclass = \"{class}\"\n"))
+        };
+        assert_eq!(parse("archive-2").unwrap().devices[0].class(), Some("archive-2"));
+        for class in ["", "flash", "any", "HDD", "2tb", "a b", &"a".repeat(25)] {
+            assert!(parse(class).is_err(), "{class:?}");
+        }
     }
 
     #[test]

@@ -26,6 +26,10 @@ pub(crate) enum DeviceCommand {
     List,
     /// Show one device
     Show(Selector),
+    /// Change the class of a device
+    ///
+    /// The groups whose class does not include the new one move their data off the device in the background.
+    Set(Set),
     /// Replace a dead, failing or healthy disk, in the same bay or another
     ///
     /// Adds the new disk, and copies the data from the old one, or rebuilds it from other replicas. Loses no data
@@ -49,6 +53,9 @@ pub(crate) struct Add {
     /// Create a sparse file of this size, such as 100GiB, unless the file exists
     #[arg(long, value_parser = Bytes::parse_option)]
     size: Option<Bytes>,
+    /// Its class: nvme, ssd, hdd or a name of your own. By default the node detects it; a file or a virtual disk is ssd
+    #[arg(long)]
+    class: Option<String>,
     /// Erase a disk that contains data. A device of this node is never erased; it is brought back online
     #[arg(long)]
     force: bool,
@@ -67,6 +74,15 @@ pub(crate) struct Selector {
 }
 
 #[derive(Args, Debug)]
+pub(crate) struct Set {
+    #[command(flatten)]
+    device: Selector,
+    /// Its class: nvme, ssd, hdd or a name of your own
+    #[arg(long)]
+    class: String,
+}
+
+#[derive(Args, Debug)]
 pub(crate) struct Replace {
     /// The old device: its path on the node, or its UUID
     old: String,
@@ -78,6 +94,9 @@ pub(crate) struct Replace {
     /// Create a sparse file of this size, such as 100GiB, unless the file exists
     #[arg(long, value_parser = Bytes::parse_option)]
     size: Option<Bytes>,
+    /// The class of the new device; by default that of the old one
+    #[arg(long)]
+    class: Option<String>,
     /// Erase a new disk that contains data. An active device of the node is never erased; it is used as it is
     #[arg(long)]
     force: bool,
@@ -119,6 +138,12 @@ pub(crate) fn run(command: DeviceCommand, global: &Global) -> Result<(), CliErro
         DeviceCommand::Add(add) => add.run(global),
         DeviceCommand::List => output::show(global.output, &client.devices()?, list_table),
         DeviceCommand::Show(device) => output::show(global.output, &device.find(&client)?, show_table),
+        DeviceCommand::Set(Set { device, class }) => {
+            let changed = client.set_device_class(&device.find(&client)?.id.to_string(), &class)?;
+            output::show(global.output, &changed, |it| {
+                format!("class of {} on node {}: {}", it.path, it.node, it.class)
+            })
+        }
         DeviceCommand::Replace(replace) => replace.run(global),
         DeviceCommand::Reopen(reopen) => reopen.run(global),
         DeviceCommand::Remove(remove) => remove.run(global),
@@ -158,6 +183,7 @@ impl Add {
         let request = AddDeviceRequest {
             path,
             size_bytes: self.size.map(Bytes::get),
+            class: self.class,
             force: self.force,
             accept_loss: loss.map(|loss| loss.token),
             node: self.node,
@@ -165,7 +191,12 @@ impl Add {
         let device = global.client().add_device(&request)?;
         warn(device.warning.as_deref(), global);
         output::show(global.output, &device, |device| {
-            format!("added {}: {}", device.path, Bytes::new(device.size_bytes).rounded())
+            format!(
+                "added {}: {}, class {}",
+                device.path,
+                Bytes::new(device.size_bytes).rounded(),
+                device.class
+            )
         })
     }
 }
@@ -176,6 +207,7 @@ impl Replace {
         let mut request = ReplaceDeviceRequest {
             path: volume::absolute_path(&self.new, "device")?,
             size_bytes: self.size.map(Bytes::get),
+            class: self.class,
             force: self.force,
             node: self.node,
             accept_loss: None,
@@ -334,11 +366,13 @@ fn list_table(list: &DeviceList) -> String {
             backend(device.backend),
             state(device),
             device.node.clone(),
+            or_dash(device.class.clone()),
             or_dash(device.hardware.serial.clone().unwrap_or_default()),
             or_dash(wear(device).unwrap_or_default()),
         ]
     });
-    let header = ["PATH", "SIZE", "USED", "RESERVED", "FREE", "BACKEND", "STATE", "NODE", "SERIAL", "WEAR"];
+    let header =
+        ["PATH", "SIZE", "USED", "RESERVED", "FREE", "BACKEND", "STATE", "NODE", "CLASS", "SERIAL", "WEAR"];
     output::table(header, &[1, 2, 3, 4], rows.collect())
         + &output::last_known_note(list.devices.iter().filter_map(|it| Some(Some(it.last_known?.age_ms))))
         + &fallback_reasons(&list.devices)
@@ -365,6 +399,7 @@ fn show_table(device: &DeviceView) -> String {
     let mut rows = vec![
         ("Path", device.path.clone()),
         ("Node", device.node.clone()),
+        ("Class", or_dash(device.class.clone())),
         ("Size", format!("{} ({} bytes)", Bytes::new(device.size_bytes).rounded(), device.size_bytes)),
         ("Used", size(space.used_bytes)),
         ("Reserved", size(space.reserved_bytes)),

@@ -116,7 +116,7 @@ pub(crate) enum GroupCommand {
 #[derive(Args, Debug)]
 #[command(group(
     ArgGroup::new("change").required(true).multiple(true)
-        .args(["compress", "replicas", "ec", "min_replicas", "failure_domain", "dedup"])
+        .args(["compress", "replicas", "ec", "min_replicas", "failure_domain", "class", "node_selector", "any_node", "dedup"])
 ))]
 pub(crate) struct Set {
     /// The group
@@ -137,6 +137,16 @@ pub(crate) struct Set {
     /// The unit of failure that no two replicas have in common: device, node, or a node label such as rack
     #[arg(long, value_name = "DOMAIN")]
     failure_domain: Option<String>,
+    /// Move the data to devices of this class in the background: nvme, ssd, hdd, flash (nvme and ssd), any, or a name that
+    /// devices were given
+    #[arg(long)]
+    class: Option<String>,
+    /// Move the data to nodes whose labels match in the background, such as zone=a,tier!=edge
+    #[arg(long, value_name = "SELECTOR")]
+    node_selector: Option<String>,
+    /// Remove the node selector
+    #[arg(long, conflicts_with = "node_selector")]
+    any_node: bool,
     /// Join this dedup domain; existing data is deduplicated in the background. A group cannot leave its domain
     #[arg(long, value_name = "DOMAIN")]
     dedup: Option<String>,
@@ -222,7 +232,20 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
             })
         }
         GroupCommand::Show { group } => output::show(global.output, &client.group(&group)?, show_table),
-        GroupCommand::Set(Set { group, compress, replicas, ec, min_replicas, failure_domain, dedup }) => {
+        GroupCommand::Set(set) => {
+            let Set {
+                group,
+                compress,
+                replicas,
+                ec,
+                min_replicas,
+                failure_domain,
+                class,
+                node_selector,
+                any_node,
+                dedup,
+            } = set;
+            let changes_devices = class.is_some() || node_selector.is_some() || any_node;
             let changes_replication = replicas.or(min_replicas).is_some() || failure_domain.is_some();
             let changes_code = ec.is_some();
             let request = UpdateGroupRequest {
@@ -231,6 +254,9 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
                 erasure_code: ec,
                 min_replicas,
                 failure_domain,
+                class,
+                node_selector,
+                any_node,
                 dedup,
                 ..Default::default()
             };
@@ -251,6 +277,7 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
                     code.filter(|_| changes_code),
                     changes_replication.then_some(replicas),
                     changes_redundancy.then(|| format!("redundancy: {}", RedundancyView::of_view(group))),
+                    changes_devices.then(|| format!("devices of {}: {}", group.name, devices(group))),
                     request.dedup.as_ref().map(|domain| format!("dedup domain of {}: {domain}", group.name)),
                 ];
                 lines.into_iter().flatten().collect::<Vec<_>>().join("\n")
@@ -323,6 +350,12 @@ fn replication(group: &GroupView) -> String {
     format!("{} on {nodes}; at least {} for writes, spread by {domain}", group.replicas, group.min_replicas)
 }
 
+/// Formats the class and the node selector.
+fn devices(group: &GroupView) -> String {
+    let selector = group.node_selector.as_ref().map(|selector| format!(", on nodes that match {selector}"));
+    or_dash(group.class.clone().unwrap_or_default()) + &selector.unwrap_or_default()
+}
+
 /// Formats the erasure code, if there is one, and the placement of the shards.
 fn erasure_code(group: &GroupView) -> Option<String> {
     let code = group.erasure_code.as_ref()?;
@@ -340,6 +373,7 @@ fn list_table(list: &GroupList) -> String {
             group.snapshots.to_string(),
             group.compression.as_str().to_owned(),
             group.erasure_code.clone().unwrap_or_else(|| group.replicas.to_string()),
+            or_dash(group.class.clone().unwrap_or_default()),
             group.health.as_str().to_owned(),
             output::space_cell(&group.space, group.last_known, |it| it.logical_bytes),
             output::space_cell(&group.space, group.last_known, |it| it.physical_bytes),
@@ -355,6 +389,7 @@ fn list_table(list: &GroupList) -> String {
         "SNAPSHOTS",
         "COMPRESSION",
         "REPLICAS",
+        "CLASS",
         "HEALTH",
         "LOGICAL",
         "PHYSICAL",
@@ -362,7 +397,7 @@ fn list_table(list: &GroupList) -> String {
         "ENCRYPTED",
         "LABELS",
     ];
-    output::table(header, &[1, 2, 3, 7, 8], rows.collect())
+    output::table(header, &[1, 2, 3, 8, 9], rows.collect())
         + &output::last_known_note(list.groups.iter().filter_map(|it| Some(it.last_known?.age_ms)))
 }
 
@@ -377,6 +412,7 @@ fn show_table(group: &GroupView) -> String {
         ("Encrypted", if group.encrypted { "yes" } else { "no" }.to_owned()),
         ("Protected", if group.protected { "yes" } else { "no" }.to_owned()),
         ("Replicas", replication(group)),
+        ("Class", devices(group)),
         ("Health", group.health.as_str().to_owned()),
         ("Lanes", group.lanes.to_string()),
     ];
@@ -387,6 +423,10 @@ fn show_table(group: &GroupView) -> String {
     rows.extend(erasure_code(group).map(|code| ("Erasure code", code)));
     let stripes = Some(group.outdated_stripes).filter(|stripes| *stripes > 0);
     rows.extend(stripes.map(|stripes| ("Converting", format!("{stripes} stripes left"))));
+    rows.extend(
+        (group.moving_bytes > 0)
+            .then(|| ("Moving", format!("{} left", Bytes::new(group.moving_bytes).rounded()))),
+    );
     for (name, first, further) in [
         ("Copysets", &group.replica_nodes, &group.further_copysets),
         ("Shard copysets", &group.shard_nodes, &group.further_shard_copysets),
@@ -396,6 +436,7 @@ fn show_table(group: &GroupView) -> String {
     }
     for (name, nodes) in [
         ("Moving off", &group.draining_nodes),
+        ("Misplaced on", &group.misplaced_nodes),
         ("Spares", &group.spare_nodes),
         ("Shards leaving", &group.draining_shard_nodes),
         ("Clones", &group.clones),

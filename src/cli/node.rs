@@ -325,6 +325,15 @@ fn utilization(node: &MemberView) -> String {
     node.utilization_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent} %"))
 }
 
+/// Formats the devices and the utilization of each class, one line each.
+fn classes(node: &MemberView) -> String {
+    let lines = node.classes.iter().map(|(name, class)| {
+        let used = class.utilization_percent.map(|percent| format!(", {percent} % used")).unwrap_or_default();
+        format!("{name}: {}{used}", count(class.devices, "device"))
+    });
+    or_dash(lines.collect::<Vec<_>>().join("\n"))
+}
+
 /// Returns the age of the node's usage, as far as it is known, if the node cannot update it.
 fn figures_age(node: &MemberView) -> Option<Option<u64>> {
     let is_outdated = node.state == MemberState::Unreachable && node.utilization_percent.is_some();
@@ -398,6 +407,7 @@ fn show_table(node: &MemberView) -> String {
         ("iSCSI", addresses(&node.iscsi_addresses)),
         ("Devices", format!("{}, {}", node.devices, Bytes::new(node.device_bytes).rounded())),
         ("Used", format!("{}, {}{note}", Bytes::new(node.data_bytes).rounded(), utilization(node))),
+        ("Classes", classes(node)),
         ("Volumes", node.volumes.to_string()),
         ("Replicas", format!("{}, of which it serves {}", node.replicas, node.owned_groups)),
         ("Joined", time_ago(node.created_ms)),

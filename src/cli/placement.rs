@@ -24,6 +24,9 @@ pub(crate) enum PlanCommand {
         /// A label of the node (repeatable)
         #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
         label: Vec<(String, String)>,
+        /// The class of its devices; by default the most common one
+        #[arg(long)]
+        class: Option<String>,
     },
     /// Predict the effect of draining a node
     Drain {
@@ -40,11 +43,11 @@ pub(crate) enum PlanCommand {
 pub(crate) fn plan(command: PlanCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     let plan = match command {
-        PlanCommand::Add { node, capacity, label } => {
-            client.plan(PlannedChange::Add, &node, capacity.map(Bytes::get), &label)
+        PlanCommand::Add { node, capacity, label, class } => {
+            client.plan(PlannedChange::Add, &node, capacity.map(Bytes::get), &label, class.as_deref())
         }
-        PlanCommand::Drain { node } => client.plan(PlannedChange::Drain, &node, None, &[]),
-        PlanCommand::Lose { node } => client.plan(PlannedChange::Lose, &node, None, &[]),
+        PlanCommand::Drain { node } => client.plan(PlannedChange::Drain, &node, None, &[], None),
+        PlanCommand::Lose { node } => client.plan(PlannedChange::Lose, &node, None, &[], None),
     };
     output::show(global.output, &plan?, plan_table)
 }

@@ -137,7 +137,7 @@ fn table(status: &StatusView) -> String {
         let groups = count(domain.groups, "group");
         ("Dedup", format!("{}, {groups}: {}", domain.name, output::space_equation(&domain.space)))
     });
-    rows.splice(capacity_row + 1..capacity_row + 1, space_row.into_iter().chain(domains));
+    rows.splice(capacity_row + 1..capacity_row + 1, class_rows(status).chain(space_row).chain(domains));
     if status.nodes.len() > 1 {
         let up = status.nodes.iter().filter(|node| node.state == MemberState::Up).count();
         let leader =
@@ -171,11 +171,27 @@ fn table(status: &StatusView) -> String {
     fields(rows)
 }
 
+/// Returns a row for each class of devices, if there are several.
+fn class_rows(status: &StatusView) -> impl Iterator<Item = (&'static str, String)> {
+    let own = || status.capacity.classes.iter().filter(|(name, _)| !matches!(name.as_str(), "any" | "flash"));
+    let has_several = own().nth(1).is_some();
+    own().filter(move |_| has_several).map(|(name, class)| {
+        let size = |bytes: Option<u64>| {
+            bytes.map_or_else(|| "unknown".to_owned(), |bytes| Bytes::new(bytes).rounded())
+        };
+        let [total, used, free] =
+            [Some(class.device_bytes), class.used_bytes, class.usable_free_bytes].map(size);
+        let replicas = count(class.default_replicas.into(), "replica");
+        ("Class", format!("{name}: {total}, {used} used, {free} free with {replicas}"))
+    })
+}
+
 /// Formats the space that hosts can still write.
 fn usable_free(status: &StatusView) -> String {
     let (size, capacity) = (|bytes| Bytes::new(bytes).rounded(), &status.capacity);
-    let policy =
+    let mut policy =
         format!("for new volumes with {}", count(capacity.default_replicas.max(1).into(), "replica"));
+    policy.extend(class_rows(status).next().map(|_| format!(" on {}", capacity.default_class)));
     let last =
         status.last_known.and_then(|last| Some((last.usable_free_bytes?, output::last_known(last.age_ms))));
     match (capacity.usable_free_bytes, last) {

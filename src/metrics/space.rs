@@ -1,11 +1,14 @@
 //! Space and health metrics of devices, groups and volumes, computed from the same views as the API responses.
 
+use std::collections::BTreeMap;
 use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 
 use ashlar_api::{DeviceState, DeviceView, GroupView, Health, VolumeView};
-use ashlar_control::service::{Live, device_view, group_view, last_known_usable_bytes, volume_view};
-use ashlar_state::State;
+use ashlar_control::service::{
+    Live, available_classes, device_view, group_view, last_known_usable_bytes, volume_view,
+};
+use ashlar_state::{DeviceClass, NodeLoad, State};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -28,9 +31,11 @@ pub(super) struct Space {
 /// The figures of this node as a whole, in bytes.
 #[derive(Debug, Default)]
 struct NodeSpace {
-    usable: u64,
+    /// By the class of the node's devices.
+    loads: BTreeMap<DeviceClass, NodeLoad>,
     usable_free: u64,
-    data: u64,
+    /// The usable free space of the cluster, by class.
+    class_free: Vec<(DeviceClass, u64)>,
     rebuilt: u64,
     rebuild_remaining: u64,
     loss_shortfall: u64,
@@ -38,26 +43,52 @@ struct NodeSpace {
 
 impl NodeSpace {
     fn of(state: &State, live: &Live) -> Self {
-        let (load, rebuilds) = (state.placer().node_load(state.local_node()), live.storage.rebuilds.values());
+        let (placer, rebuilds) = (state.placer(), live.storage.rebuilds.values());
+        let free = |class| last_known_usable_bytes(state, live, class).unwrap_or(0);
         Self {
-            usable: load.capacity_bytes,
-            usable_free: last_known_usable_bytes(state, live).unwrap_or(0),
-            data: load.bytes.saturating_add(load.draining_bytes),
+            loads: state.local_devices().map(|it| (it.class, placer.class_load(it.node, it.class))).collect(),
+            usable_free: free(placer.default_class()),
+            class_free: available_classes(state).map(|class| (class, free(class))).collect(),
             rebuilt: live.storage.rebuilt_bytes,
             rebuild_remaining: rebuilds.map(|it| it.total_bytes.saturating_sub(it.done_bytes)).sum(),
-            loss_shortfall: state.loss_shortfall().map_or(0, |(_, bytes)| bytes),
+            loss_shortfall: state.loss_shortfall().map_or(0, |(.., bytes)| bytes),
         }
     }
 
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+        let of_loads = |bytes: fn(&NodeLoad) -> u64| {
+            self.loads.iter().map(|(class, load)| (*class, bytes(load))).collect()
+        };
+        let by_class: [(_, _, Vec<_>); 3] = [
+            (
+                "ashlar_node_usable",
+                "Live data that the node's devices of the class can hold",
+                of_loads(|it| it.capacity_bytes),
+            ),
+            (
+                "ashlar_node_data",
+                "Approximate live data that is assigned to the node's devices of the class",
+                of_loads(|it| it.bytes.saturating_add(it.draining_bytes)),
+            ),
+            (
+                "ashlar_class_usable_free",
+                "Data that hosts can still write to new volumes of the class with the default replica count",
+                self.class_free.clone(),
+            ),
+        ];
+        for (name, help, values) in by_class {
+            let kind = ConstGauge::new(0_u64).metric_type();
+            let mut metrics = encoder.encode_descriptor(name, help, Some(&Unit::Bytes), kind)?;
+            for (class, bytes) in values {
+                ConstGauge::new(bytes).encode(metrics.encode_family(&[("class", class.as_str())])?)?;
+            }
+        }
         let gauges = [
-            ("ashlar_node_usable", "Live data that the node's devices can hold", self.usable),
             (
                 "ashlar_cluster_usable_free",
                 "Data that hosts can still write to new volumes with the default policy",
                 self.usable_free,
             ),
-            ("ashlar_node_data", "Approximate live data that is assigned to the node", self.data),
             (
                 "ashlar_rebuild_remaining",
                 "Data left to copy for the groups of this node",

@@ -23,11 +23,13 @@ subtest 'names are parsed without the cluster' => sub {
 
 subtest 'disks are allocated with the policy of the stanza, and listed' => sub {
     local $host->{config}->@{qw(ashlar-compress ashlar-replicas ashlar-failure-domain)} = qw(zstd 1 device);
+    local $host->{config}->@{qw(ashlar-class ashlar-node-selector)} = qw(ssd !edge);
     is $host->allocate(100), 'vm-100-disk-0';
     is $host->alloc_image(100, 'raw', undef, 528), 'vm-100-disk-1';
     is $host->alloc_image(1000, 'raw', 'vm-1000-cloudinit', 0.5), 'vm-1000-cloudinit';
     my $group = admin(qw(group show disks.vm-100-disk-0));
     is $group->{compression}, 'zstd';
+    is_deeply [$group->@{qw(class node_selector)}], [qw(ssd !edge)];
     is_deeply $group->{labels}, { 'ashlar.io/owner' => 'proxmox', 'proxmox/vmid' => 100 };
 
     is_deeply $host->names(100), [qw(vm-100-disk-0 vm-100-disk-1)];

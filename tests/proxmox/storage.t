@@ -61,6 +61,13 @@ subtest 'the capacity is limited by the cluster, the redundancy and the quota' =
         local $config->{'ashlar-replicas'} = 4;
         cmp_ok(($host->status)[1], '<', 2048 * MiB);
     }
+    for (['ashlar-class', qw(ssd hdd)], ['ashlar-node-selector', 'zone!=a,!edge', 'zone=a']) {
+        my ($property, $matching, $other) = @$_;
+        local $config->{$property} = $matching;
+        is(($host->status)[1], $available);
+        $config->{$property} = $other;
+        is(($host->status)[1], 0);
+    }
     # The disk of 8 MiB is charged 138 MiB, and one of 12 MiB would be charged 143 MiB.
     admin(qw(project set storage --quota=281MiB));
     $host->allocate(100);

@@ -95,9 +95,12 @@ pub struct MemberView {
     /// The approximate live data that is assigned to it, in bytes. A replica that moves counts on both nodes.
     #[serde(default)]
     pub data_bytes: u64,
-    /// `data_bytes` in percent of `usable_bytes`; null without a usable device.
+    /// The highest utilization among its `classes`, in percent; null without a usable device.
     #[serde(default)]
     pub utilization_percent: Option<u64>,
+    /// The figures of each class of its devices.
+    #[serde(default)]
+    pub classes: BTreeMap<String, NodeClassView>,
     /// Number of its volumes.
     pub volumes: u64,
     /// Number of groups with replicas on several nodes of which it stores data.
@@ -108,6 +111,19 @@ pub struct MemberView {
     pub owned_groups: u64,
     /// When it created or joined the cluster, in milliseconds since 1970 UTC.
     pub created_ms: u64,
+}
+
+/// The devices of one class on one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NodeClassView {
+    /// Number of the devices.
+    pub devices: u64,
+    /// The live data that they can hold, in bytes.
+    pub usable_bytes: u64,
+    /// The approximate live data that is assigned to them, in bytes.
+    pub data_bytes: u64,
+    /// `data_bytes` in percent of `usable_bytes`; null without a usable device.
+    pub utilization_percent: Option<u64>,
 }
 
 /// All nodes, in the order of their names.

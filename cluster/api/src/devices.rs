@@ -71,6 +71,9 @@ pub struct ReplaceDeviceRequest {
     /// Size in bytes of the file to create, if the path does not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
+    /// The class of the new device; by default that of the old one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
     /// Whether the new disk may hold data. An active device of the node is then used as it is, and a disk that is not in
     /// use as a device is erased.
     #[serde(default)]

@@ -26,7 +26,7 @@ mod views;
 pub use check::{CheckRequest, CheckView, CheckedGroupView, CorruptionView};
 pub use cluster::{
     CreateJoinTokenRequest, JoinTokenList, JoinTokenSummary, JoinTokenView, MemberList, MemberState,
-    MemberView, RemovalView, UpdateNodeRequest,
+    MemberView, NodeClassView, RemovalView, UpdateNodeRequest,
 };
 pub use devices::{
     DataLossView, DeviceRemovalView, GroupLossView, LossVerdict, RemovalMethod, ReopenDeviceRequest,
@@ -80,16 +80,16 @@ pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,
     DeviceView, DiffView, ExtentView, GroupList, GroupView, LastKnownDeviceSpaceView, MoveGroupRequest,
     OperationList, OperationView, RenameGroupRequest, RestoreSnapshotRequest, SalvageRequest, SalvageView,
-    SelectedBackend, SnapshotList, SnapshotView, SnapshotVolumeView, UpdateGroupRequest,
+    SelectedBackend, SnapshotList, SnapshotView, SnapshotVolumeView, UpdateDeviceRequest, UpdateGroupRequest,
 };
 pub use tokens::{
     CallerView, CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView,
 };
 pub use vhost::{VHOST_PATH_BYTES_MAX, VhostDeviceView, vhost_socket_path};
 pub use views::{
-    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, HostList,
-    HostView, IoCountersView, LastKnownClusterSpaceView, NamespaceView, NodeView, Phase, SessionView,
-    StatusView, TargetList, TargetView, VolumeList, VolumeView,
+    AnaGroupView, AttachmentView, CapacityView, ChapMode, ClassCapacityView, ControllerView, CountsView,
+    ErrorBody, HostList, HostView, IoCountersView, LastKnownClusterSpaceView, NamespaceView, NodeView, Phase,
+    SessionView, StatusView, TargetList, TargetView, VolumeList, VolumeView,
 };
 
 pub use ashlar_state::{

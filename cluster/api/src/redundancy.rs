@@ -61,7 +61,8 @@ impl RedundancyView {
     ) -> Option<String> {
         let nodes = group.layouts().into_iter().flat_map(|layout| layout.regular()).map(|store| &store.node);
         let absent = nodes.filter(|node| {
-            group.can_fail_over() && (unreachable.contains(*node) || !state.placer().is_working(**node))
+            group.can_fail_over()
+                && (unreachable.contains(*node) || !state.placer().works_for(**node, group.class_on(**node)))
         });
         let absent: BTreeSet<_> = absent.map(|node| state.membership().node_name(*node)).collect();
         let subject = match Vec::from_iter(absent).as_slice() {
@@ -86,9 +87,12 @@ impl RedundancyView {
                 FailureDomain::Label(label) => label.as_str(),
                 FailureDomain::Device | FailureDomain::Node => "node",
             };
+            let is_restricted = group.node_selector.is_some()
+                || state.devices().classes().any(|it| !group.class.includes(it));
+            let filter = if is_restricted { format!(" among the {}", group.filter()) } else { String::new() };
             notes.push(format!(
                 "Group {name} has {replicas} instead of {usual} replicas, because no further {domain} has an active \
-                 device. The count does not rise by itself: add a device there, then run \
+                 device{filter}. The count does not rise by itself: add a device there, then run \
                  `ashlar group set {name} --replicas {usual}`."
             ));
         }

@@ -49,6 +49,15 @@ pub struct CreateVolumeRequest {
     /// Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_domain: Option<String>,
+    /// The class of the devices that store the volume's group: `nvme`, `ssd`, `hdd`, `flash` (`nvme` and `ssd`), `any`, or a
+    /// name that devices were given. By default that of the existing group; otherwise `flash`, or `hdd` if too few nodes have
+    /// flash. Log-structured volumes only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    /// Conditions on the labels of the nodes that store the group: `KEY=VALUE`, `KEY!=VALUE`, `KEY` or `!KEY`, separated by
+    /// commas. By default those of the existing group, otherwise none. Log-structured volumes only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_selector: Option<String>,
     /// Number of reactors that the volume's group is striped over, 1 to 16; by default that of the existing
     /// group, otherwise 1 per 256 GiB. Log-structured volumes only. Fixed when the group is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]

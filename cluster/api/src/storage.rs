@@ -72,6 +72,9 @@ pub struct AddDeviceRequest {
     /// Size in bytes of the file to create, if the path does not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
+    /// Its class: `nvme`, `ssd`, `hdd` or a name of your own. By default the node detects it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
     /// Whether existing data on the disk may be overwritten.
     #[serde(default)]
     pub force: bool,
@@ -81,6 +84,14 @@ pub struct AddDeviceRequest {
     /// Name of the node that has the disk; by default the responding node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+}
+
+/// An update of a device.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateDeviceRequest {
+    /// Its new class: `nvme`, `ssd`, `hdd` or a name of your own.
+    pub class: String,
 }
 
 /// A disk of a node.
@@ -95,6 +106,9 @@ pub struct DeviceView {
     pub path: String,
     /// Size in bytes.
     pub size_bytes: u64,
+    /// Its class: `nvme`, `ssd`, `hdd`, or a name that the operator has given it.
+    #[serde(default)]
+    pub class: String,
     /// What the disk last reported about itself.
     #[serde(default)]
     pub hardware: crate::HardwareView,
@@ -156,6 +170,15 @@ pub struct UpdateGroupRequest {
     /// The failure domain: `node`, or the name of a node label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_domain: Option<String>,
+    /// The class of its devices. Its data moves in the background.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    /// Conditions on the labels of its nodes. Its data moves in the background.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_selector: Option<String>,
+    /// Whether to remove its node selector.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub any_node: bool,
     /// Labels to set, or to remove where the value is null. Other labels are unchanged.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, Option<String>>,
@@ -231,6 +254,18 @@ pub struct GroupView {
     /// The unit of failure that no two replicas have in common: `device`, `node`, or the name of a node label.
     #[serde(default)]
     pub failure_domain: String,
+    /// The class of the devices that store it; null unless its volumes are log-structured.
+    #[serde(default)]
+    pub class: Option<String>,
+    /// The conditions on the labels of the nodes that store it; null if there are none.
+    #[serde(default)]
+    pub node_selector: Option<String>,
+    /// Names of the nodes that have data of it, although they lack its class or do not match its node selector.
+    #[serde(default)]
+    pub misplaced_nodes: Vec<String>,
+    /// Bytes that have all their replicas, but have yet to leave a node or a device, as after a change of class.
+    #[serde(default)]
+    pub moving_bytes: u64,
     /// Names of the nodes of its first copyset, one for each replica. With the failure domain `device`, all are the owner.
     #[serde(default)]
     pub replica_nodes: Vec<String>,
@@ -353,6 +388,12 @@ pub struct CloneVolumeRequest {
     /// Failure domain of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_domain: Option<String>,
+    /// Device class of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    /// Node selector of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_selector: Option<String>,
     /// Dedup domain of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedup: Option<String>,

@@ -188,9 +188,28 @@ pub struct CapacityView {
     /// The replica count of the default policy.
     #[serde(default)]
     pub default_replicas: u8,
-    /// Free and reclaimable bytes, without reserves and thick reservations, of each node that has answered and takes
-    /// new replicas.
+    /// The device class of the default policy.
     #[serde(default)]
+    pub default_class: String,
+    /// The figures of each class that has a device, including `flash` and `any`.
+    #[serde(default)]
+    pub classes: BTreeMap<String, ClassCapacityView>,
+}
+
+/// The capacity of the devices of one class.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClassCapacityView {
+    /// Capacity in bytes of its devices that accept data.
+    pub device_bytes: u64,
+    /// Bytes used on those devices; null if unknown.
+    pub used_bytes: Option<u64>,
+    /// Bytes that hosts can still write to new thin volumes of this class with the default replica count, on the nodes that
+    /// have answered; null if none with such devices has.
+    pub usable_free_bytes: Option<u64>,
+    /// The default replica count of a group of this class.
+    pub default_replicas: u8,
+    /// Its free and reclaimable bytes, without reserves and thick reservations, on each node that has answered and takes
+    /// new replicas.
     pub node_free_bytes: BTreeMap<String, u64>,
 }
 

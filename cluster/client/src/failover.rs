@@ -295,6 +295,7 @@ mod tests {
         let request = ashlar_api::AddDeviceRequest {
             path: "/dev/sda".into(),
             size_bytes: None,
+            class: None,
             force: true,
             accept_loss: None,
             node: None,

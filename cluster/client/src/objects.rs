@@ -13,8 +13,8 @@ use ashlar_api::{
     OperationList, OperationView, PinGroupRequest, PlanView, PlannedChange, RemovalView, RenameGroupRequest,
     ReopenDeviceRequest, ReopenVolumeRequest, ReplaceDeviceRequest, ReplacementView, RestoreSnapshotRequest,
     SalvageRequest, SalvageView, Selector, SnapshotList, SnapshotView, StatusView, TargetList, TargetView,
-    TokenList, TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest,
-    UpdateVolumeRequest, VolumeList, VolumeView,
+    TokenList, TokenView, UpdateDeviceRequest, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest,
+    UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
 
 /// Appends the query for `selector` to `path`.
@@ -114,11 +114,13 @@ impl Client {
         node: &str,
         capacity_bytes: Option<u64>,
         labels: &[(String, String)],
+        class: Option<&str>,
     ) -> Reply<PlanView> {
         let mut query = vec![format!("change={}&node={}", change.as_str(), segment(node))];
         query.extend(capacity_bytes.map(|bytes| format!("capacity_bytes={bytes}")));
         let labels: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         query.extend((!labels.is_empty()).then(|| format!("labels={}", segment(&labels.join(",")))));
+        query.extend(class.map(|class| format!("class={}", segment(class))));
         self.get(&format!("/v1/plan?{}", query.join("&")))
     }
 
@@ -359,6 +361,12 @@ impl Client {
     /// `GET /v1/devices/{device}`: among the devices of `node`, or of all nodes
     pub fn device_on(&self, device: &str, node: Option<&str>) -> Reply<DeviceView> {
         self.get(&format!("/v1/devices/{}{}", segment(device), node_query(node)))
+    }
+
+    /// `PATCH /v1/devices/{device}`
+    pub fn set_device_class(&self, device: &str, class: &str) -> Reply<DeviceView> {
+        let request = UpdateDeviceRequest { class: class.to_owned() };
+        self.send(Method::PATCH, &format!("/v1/devices/{}", segment(device)), &request)
     }
 
     /// `POST /v1/devices/{device}/replace`

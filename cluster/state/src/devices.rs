@@ -14,8 +14,9 @@ use crate::model::storage::device::is_absolute;
 use crate::model::storage::location::Location;
 use crate::tombstones::Tombstones;
 use crate::{
-    ApiErrorKind, DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, ErasureCode, ErrorCode, Event,
-    IMAGE_PATH_BYTES_MAX, Map, NewDevice, Node, NodeId, Reason, ReplacedDevice, is_same_disk,
+    ApiErrorKind, CLASSES_MAX, DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceClass, DeviceFilter, DeviceState,
+    ErasureCode, ErrorCode, Event, IMAGE_PATH_BYTES_MAX, Map, NewDevice, Node, NodeId, Reason,
+    ReplacedDevice, is_same_disk,
 };
 
 /// Maximum number of former paths recorded per device.
@@ -29,6 +30,10 @@ pub struct Devices {
     by_node: MultiMap<NodeId, Uuid>,
     /// The size of the active devices of each node, in bytes. Derived from `devices`.
     active_bytes: Map<NodeId, u128>,
+    /// The number and the size of the active devices of each node and class, in bytes. Derived from `devices`.
+    active_by_class: Map<(NodeId, DeviceClass), (usize, u128)>,
+    /// The number of devices of each class, in any state. Derived from `devices`.
+    classes: Map<DeviceClass, usize>,
 }
 
 impl Devices {
@@ -77,6 +82,90 @@ impl Devices {
     /// Returns the size of the active devices of each node that has any, in bytes.
     pub(crate) fn capacities(&self) -> &Map<NodeId, u128> {
         &self.active_bytes
+    }
+
+    /// Returns the classes that devices have, ordered by name.
+    pub fn classes(&self) -> impl ExactSizeIterator<Item = DeviceClass> {
+        self.classes.keys().copied()
+    }
+
+    /// Returns the size of the active devices of `node` that belong to `class`, in bytes for each of their own classes.
+    pub(crate) fn class_sizes(
+        &self,
+        node: NodeId,
+        class: DeviceClass,
+    ) -> impl Iterator<Item = (DeviceClass, u128)> {
+        let included = self.active_by_class.of_node(node).filter(move |(own, _)| class.includes(*own));
+        included.map(|(own, (_, bytes))| (own, *bytes))
+    }
+
+    /// Returns the size of the active devices of `node` that belong to `class`, in bytes.
+    pub(crate) fn class_bytes(&self, node: NodeId, class: DeviceClass) -> u128 {
+        self.class_sizes(node, class).map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Returns the number of active devices of `node` that belong to `class`.
+    pub fn active_count(&self, node: NodeId, class: DeviceClass) -> usize {
+        self.active_by_class.of_node(node).filter(|(own, _)| class.includes(*own)).map(|(_, it)| it.0).sum()
+    }
+
+    /// Checks that `node` matches the selector of `filter`, and has an active device of its class.
+    pub(crate) fn check_suits(&self, node: &Node, filter: DeviceFilter<'_>) -> Result<(), Reason> {
+        let (name, class) = (&node.name, filter.class);
+        if let Some(selector) = filter.nodes.filter(|selector| !selector.matches(node)) {
+            let cause = format!("node {name} does not match the node selector {selector}");
+            return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                .hint("choose another node, or set its labels with `ashlar node set`"));
+        }
+        if self.active_count(node.node_id, class) == 0 {
+            return Err(Reason::new(
+                ErrorCode::NotEnoughDevices,
+                format!("node {name} has no active device of class {class}"),
+            )
+            .hint("choose another node or class; `ashlar device list` shows the classes"));
+        }
+        Ok(())
+    }
+
+    /// Checks that a device can get `class`, in place of the class of the existing device `former`.
+    ///
+    /// # Errors
+    /// The class is a composite one, or the devices have too many classes.
+    pub fn check_class(&self, class: DeviceClass, former: Option<&Device>) -> Result<(), Reason> {
+        if class.is_composite() {
+            let cause = format!("{class} stands for several classes, so only a group can have it");
+            return Err(
+                Reason::new(ApiErrorKind::Invalid, cause).hint("choose nvme, ssd, hdd or a name of your own")
+            );
+        }
+        if self.classes.contains_key(&class) {
+            return Ok(());
+        }
+        let freed = usize::from(former.is_some_and(|device| self.classes[&device.class] == 1));
+        if self.classes.len() - freed >= CLASSES_MAX {
+            return Err(Reason::new(
+                ApiErrorKind::Limit,
+                format!("the devices may have at most {CLASSES_MAX} classes"),
+            )
+            .hint("run `ashlar device list` to see the existing classes"));
+        }
+        match self
+            .classes()
+            .chain([DeviceClass::HDD])
+            .find(|it| *it != class && it.number() == class.number())
+        {
+            Some(other) => Err(Reason::new(
+                ApiErrorKind::Conflict,
+                format!("the name {class} has the same hash as {other}"),
+            )
+            .hint("choose another name")),
+            None => Ok(()),
+        }
+    }
+
+    /// Gives an existing device a class that [`Self::check_class`] has accepted.
+    pub(crate) fn set_class(&mut self, id: Uuid, class: DeviceClass) {
+        self.update(id, |device| device.class = class);
     }
 
     /// Returns the nodes that can take a new replica.
@@ -139,6 +228,7 @@ impl Devices {
                 .hint("specify the size of the file to create, e.g. --size 100GiB"));
         };
         check_device(&new.path, size_bytes)?;
+        self.check_class(new.class.unwrap_or(DeviceClass::SSD), None)?;
         if let Some(old) = new.replaces
             && self.find(old)?.node != node
         {
@@ -172,6 +262,7 @@ impl Devices {
             node,
             path: new.path.clone(),
             size_bytes,
+            class: new.class.unwrap_or(DeviceClass::SSD),
             added_ms: time_ms,
             state: DeviceState::Active,
             failure: None,
@@ -330,8 +421,13 @@ impl Devices {
     /// Adds the index entries of `device` if it is `present`, and otherwise removes them.
     fn index(&mut self, device: &Device, present: bool) {
         self.by_node.set(device.node, device.id, present);
+        self.classes.update(device.class, |total| count(total, 1, present));
         if device.state == DeviceState::Active {
             self.active_bytes.update(device.node, |total| count(total, device.size_bytes.into(), present));
+            self.active_by_class.update((device.node, device.class), |(devices, bytes)| {
+                count(devices, 1, present);
+                count(bytes, device.size_bytes.into(), present);
+            });
         }
     }
 
@@ -343,8 +439,10 @@ impl Devices {
         Ok(())
     }
 
-    /// Checks the path, the size and the state of each device.
+    /// Checks the path, the size, the class and the state of each device.
     pub(crate) fn check(&self) -> Result<(), String> {
+        let are_valid = self.classes.len() <= CLASSES_MAX && !self.classes().any(DeviceClass::is_composite);
+        ensure(are_valid, || "the devices have invalid classes".into())?;
         let mut paths = BTreeSet::new();
         for device in self.devices.values() {
             let path = &device.path;

@@ -152,6 +152,9 @@ pub use model::storage::volume::{
     Backing, IMAGE_PATH_BYTES_MAX, RESERVATION_BYTES_MAX, Reservation, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume,
     VolumeId, no_device, round_up_to_block,
 };
+pub use names::class::{
+    CLASS_CHARS_MAX, CLASSES_MAX, DeviceClass, DeviceFilter, NODE_SELECTOR_CHARS_MAX, NodeSelector,
+};
 pub use names::labels::{LABEL_CHARS_MAX, LABELS_MAX, Labels, Selector};
 pub use names::object::{
     DISCOVERY_NQN, IQN_BYTES_MAX, Iqn, NAME_CHARS_MAX, NAMING_AUTHORITY, NQN_BYTES_MAX, Name, NameError, Nqn,

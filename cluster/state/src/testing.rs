@@ -50,6 +50,8 @@ pub fn new_volume(text: &str) -> NewVolume {
         erasure_code: None,
         min_replicas: None,
         failure_domain: None,
+        class: None,
+        node_selector: None,
         lanes: None,
         dedup: None,
         limits: QosLimits::default(),
@@ -74,11 +76,17 @@ pub fn new_device(path: &str) -> NewDevice {
         id: id_of(path),
         path: path.into(),
         size_bytes: Some(1 << 40),
+        class: None,
         force: false,
         identity: Default::default(),
         secret_hash: None,
         replaces: None,
     }
+}
+
+/// Returns the report of a node whose devices are all of the class `ssd`, and can hold `bytes`.
+pub fn ssd_capacity(bytes: u64) -> Option<std::collections::BTreeMap<DeviceClass, u64>> {
+    Some([(DeviceClass::SSD, bytes)].into())
 }
 
 /// Returns an action that changes only the compression of a group.

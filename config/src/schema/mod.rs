@@ -496,7 +496,8 @@ impl Config {
     /// file are in `data`, and all listeners are on loopback.
     pub fn embedded(data: impl Into<PathBuf>) -> Self {
         let node = Node { data: data.into(), ..Node::default() };
-        let devices = vec![Device::File { path: node.data.join(EMBEDDED_DISK), size: EMBEDDED_DISK_SIZE }];
+        let devices =
+            vec![Device::File { path: node.data.join(EMBEDDED_DISK), size: EMBEDDED_DISK_SIZE, class: None }];
         let nvmeof =
             Nvmeof { listen: vec![loopback(NVME_TCP_PORT)], discovery: Vec::new(), ..Nvmeof::default() };
         let iscsi = Iscsi { listen: vec![loopback(ISCSI_PORT)], ..Iscsi::default() };
@@ -632,6 +633,8 @@ pub enum Device {
         path: PathBuf,
         /// `backend`: the I/O backend.
         backend: Backend,
+        /// `class`: its class, in place of the detected one.
+        class: Option<String>,
     },
     /// `file`: a file that is created sparse with the given size if it does not exist.
     File {
@@ -639,10 +642,19 @@ pub enum Device {
         path: PathBuf,
         /// `size`: the size at creation.
         size: Bytes,
+        /// `class`: its class, in place of `ssd`.
+        class: Option<String>,
     },
 }
 
 impl Device {
+    /// Returns the device's class, if the configuration sets one.
+    pub fn class(&self) -> Option<&str> {
+        match self {
+            Self::Path { class, .. } | Self::File { class, .. } => class.as_deref(),
+        }
+    }
+
     /// Returns the device's path.
     pub fn path(&self) -> &Path {
         match self {
@@ -659,7 +671,7 @@ mod tests {
     fn embedded_node_listens_on_loopback_only() {
         let config = Config::embedded("ashlar-data");
         assert_eq!(config.node.data, PathBuf::from("ashlar-data"));
-        let disk = Device::File { path: "ashlar-data/disk0".into(), size: Bytes::new(64 << 30) };
+        let disk = Device::File { path: "ashlar-data/disk0".into(), size: Bytes::new(64 << 30), class: None };
         assert_eq!(config.devices, [disk]);
         assert_eq!(Config::default().devices, []);
         assert_eq!(config.nvmeof.listen, ["127.0.0.1:4420".parse().unwrap()]);

@@ -154,6 +154,25 @@ pub(crate) fn device_size<'de, D: Deserializer<'de>>(value: D) -> Result<Option<
     text(value, SIZE, &|text| parse_size(text, Bytes::from_mib(1 << 10), Bytes::from_mib(1 << 40)).map(Some))
 }
 
+/// Reads the class of a device. The control state applies the same rule.
+pub(crate) fn device_class<'de, D: Deserializer<'de>>(value: D) -> Result<Option<String>, D::Error> {
+    let expected =
+        "\"nvme\", \"ssd\", \"hdd\", or a name of 1 to 24 of a-z 0-9 - _ that starts with a letter";
+    text(value, expected, &|text| {
+        let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c);
+        match text {
+            "any" | "flash" => Err("stands for several classes, so only a group can have it".to_owned()),
+            _ if text.len() <= 24
+                && text.starts_with(|c: char| c.is_ascii_lowercase())
+                && text.chars().all(is_allowed) =>
+            {
+                Ok(Some(text.to_owned()))
+            }
+            _ => Err(format!("must be {expected}")),
+        }
+    })
+}
+
 /// Reads the data per copyset of a group. Less than the lowest value would not even hold a lane's open segments.
 pub(crate) fn spread_size<'de, D: Deserializer<'de>>(value: D) -> Result<Bytes, D::Error> {
     text(value, SIZE, &|text| parse_size(text, Bytes::from_mib(64), Bytes::from_mib(1 << 40)))

@@ -85,7 +85,7 @@ function deviceRow(device, node) {
   const used = device.space.used_bytes ?? device.last_known?.space.used_bytes;
   const usage = [
     bar(`Used space of ${device.path}`, used, device.size_bytes),
-    note(`Size ${bytes(device.size_bytes)}, used `, spaceOf(device, "used_bytes")),
+    note(`Class ${device.class}, size ${bytes(device.size_bytes)}, used `, spaceOf(device, "used_bytes")),
   ];
   return h("div.device", {}, [
     h(

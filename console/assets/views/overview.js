@@ -57,9 +57,13 @@ const ageNote = ({ last_known: last }) => last && h("p.note.old", {}, age(last.a
 
 function freeSpaceTile({ capacity, last_known: last }) {
   const [now, withAll] = [capacity.usable_free_bytes, last?.usable_free_bytes];
+  const own = Object.entries(capacity.classes ?? {}).filter(([name]) => !["any", "flash"].includes(name));
+  const classes = own.length > 1 ? own : [];
+  const onClass = classes.length > 0 ? ` on ${capacity.default_class}` : "";
   return card("Usable free space", [
     figure(bytes(now)),
-    note(`For new volumes with ${count(capacity.default_replicas, "replica")}`),
+    note(`For new volumes with ${count(capacity.default_replicas, "replica")}${onClass}`),
+    ...classes.map(([name, it]) => note(`${name}: ${bytes(it.usable_free_bytes)} with ${count(it.default_replicas, "replica")}`)),
     withAll != null && h("p.note.old", {}, `${bytes(withAll)} with all nodes, ${age(last.age_ms)}`),
   ]);
 }

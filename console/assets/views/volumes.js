@@ -200,6 +200,8 @@ export function groupPage(name) {
       "On devices": spaceOf(group, "physical_bytes"),
       Redundancy: policy(group),
       "Failure domain": group.failure_domain,
+      "Device class": group.class ?? false,
+      "Node selector": group.node_selector ?? false,
       Node: group.owner,
       Compression: group.compression,
       Encrypted: group.encrypted ? "yes" : "no",

@@ -1,16 +1,19 @@
 //! The messages of the chunk service: a tag byte and fixed little-endian fields, in a frame's arguments.
 //!
-//! Only chunk data, the entries of a listing and the request of a pull are payload. Every value has exactly one encoding.
+//! Only chunk data, the entries of a listing, the request of a pull and the classes of a pool with several are payload.
+//! Every value has exactly one encoding.
 
 use ashlar_engine::chunks::{
     ChunkAddress, ChunkStat, CopyError, CopySpec, GcResponse, Inventory, Ordinals, Pull, RepairRank, Reserve,
     Seal, StoreError, Verification,
 };
 use ashlar_engine::ids::{
-    ChunkId, CreationNumber, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret,
+    ChunkId, CreationNumber, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind,
+    SegmentSecret,
 };
 use ashlar_engine::protocol::{
-    ChunkState, Detail, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest, PoolStatus, PullRequest,
+    ChunkState, ClassSpace, Detail, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest, PoolStatus, PullRequest,
+    REPLY_CLASSES_MAX,
 };
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Buf, ReactorId};
@@ -20,6 +23,9 @@ use uuid::Uuid;
 
 /// The maximum size of an encoded [`ChunkState`], in bytes.
 const STATE_BYTES_MAX: usize = 104;
+
+/// The size of an encoded [`ClassSpace`], in bytes.
+const CLASS_BYTES: usize = 6 + 8 * REPLICAS_MAX;
 
 /// The offset in an append at which its omitted padding ends, in bytes: the end of a log record's header.
 pub(crate) const PADDING_END: usize = 4096;
@@ -133,11 +139,12 @@ pub(crate) struct IoStatus {
     pub has_moved: bool,
 }
 
-/// The arguments of a [`PoolReply`]. The payload has its chunks.
+/// The arguments of a [`PoolReply`]. The payload has its classes, followed by its chunks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PoolArgs {
     error: Option<StoreError>,
     status: Option<PoolStatus>,
+    class_count: u8,
     detail: Detail,
 }
 
@@ -146,16 +153,18 @@ integers!(u8 u16 u32 u64 u128);
 structs! {
     LaneKey { 0 }
     Epoch { 0 }
+    DeviceClass { 0 }
     LaneId { key, index }
     Seal { length }
     ChunkStat { id, epoch, secret, sealed }
     ReactorId { 0 }
     Place { device, driver, slot }
-    ChunkState { stat, place, device_offset, is_failing, is_leaving }
-    PoolStatus { sequence, generation, chunk_bytes, align_bytes, slots, free, writable_devices, has_failed, inventory }
+    ChunkState { stat, place, device_offset, is_failing, is_leaving, class }
+    PoolStatus { sequence, generation, chunk_bytes, align_bytes, space, inventory }
+    ClassSpace { class, slots, free, writable_devices, has_failed }
     Ordinals { active, retained }
     IoStatus { error, is_failing, has_moved }
-    PoolArgs { error, status, detail }
+    PoolArgs { error, status, class_count, detail }
     ChunkAddress { id, place }
     CopySpec { length, verification, reads_back, rank }
     Pull { source_node, source, spec }
@@ -170,14 +179,14 @@ enums! {
     }
     PoolRequest {
         1 => Status {},
-        2 => Create { id, epoch, secret, reserve, ordinals },
+        2 => Create { id, epoch, secret, reserve, ordinals, class },
         3 => Seal { id, epoch, seal },
         4 => Delete { id, epoch },
         5 => Locate { id },
         6 => Fence { key, epoch, ordinals },
         7 => List { lane, after },
-        8 => Reserve { lane, epoch, segments, force, ordinals },
-        9 => Gc { lane },
+        8 => Reserve { lane, epoch, segments, force, ordinals, class },
+        9 => Gc { lane, class },
         10 => ListenForGc { lane, response },
         11 => AnnounceRepair { lane, rank },
     }
@@ -372,25 +381,31 @@ impl Wire for StoreError {
 
 /// Returns the largest payload of the reply to `request`, in bytes.
 pub(crate) fn pool_reply_bytes_max(request: &PoolRequest) -> usize {
-    match request {
+    let chunk_bytes = match request {
         PoolRequest::List { .. } => PAGE_CHUNKS_MAX * STATE_BYTES_MAX,
         PoolRequest::Locate { .. } => STATE_BYTES_MAX,
         _ => request.changed_chunk().map_or(0, |_| STATE_BYTES_MAX),
-    }
+    };
+    REPLY_CLASSES_MAX * CLASS_BYTES + chunk_bytes
 }
 
 /// Returns the arguments and the payload of `reply`.
 pub(crate) fn encode_pool_reply(reply: &PoolReply) -> (Bytes, Option<Buf>) {
-    let mut chunks = Bytes::new();
-    reply.chunks.iter().for_each(|state| state.put(&mut chunks));
-    let args = PoolArgs { error: reply.error.clone(), status: reply.status, detail: reply.detail };
-    (args.encode(), (!chunks.is_empty()).then(|| Buf::from_heap(chunks[..].into())))
+    let mut payload = Bytes::new();
+    reply.classes.iter().for_each(|space| space.put(&mut payload));
+    reply.chunks.iter().for_each(|state| state.put(&mut payload));
+    let class_count = reply.classes.len() as u8;
+    let args =
+        PoolArgs { error: reply.error.clone(), status: reply.status, class_count, detail: reply.detail };
+    (args.encode(), (!payload.is_empty()).then(|| Buf::from_heap(payload[..].into())))
 }
 
 /// Decodes the reply to `request`. Returns `None` if it has chunks that the request did not ask for.
 pub(crate) fn decode_pool_reply(request: &PoolRequest, message: &Message) -> Option<PoolReply> {
-    let PoolArgs { error, status, detail } = PoolArgs::decode(&message.args)?;
-    let payload: &[u8] = message.payload.first().map_or(&[], |buf| buf);
+    let PoolArgs { error, status, class_count, detail } = PoolArgs::decode(&message.args)?;
+    let mut payload: &[u8] = message.payload.first().map_or(&[], |buf| buf);
+    let class_count = Some(usize::from(class_count)).filter(|count| *count <= REPLY_CLASSES_MAX)?;
+    let classes = (0..class_count).map(|_| ClassSpace::take(&mut payload)).collect::<Option<_>>()?;
     let chunks = match (*request, detail) {
         (PoolRequest::List { lane, after }, Detail::Page { last, .. }) => {
             decode_page(payload, lane, after, last)?
@@ -399,7 +414,7 @@ pub(crate) fn decode_pool_reply(request: &PoolRequest, message: &Message) -> Opt
         (PoolRequest::Locate { id }, _) => vec![ChunkState::decode(payload).filter(|it| it.stat.id == id)?],
         _ => vec![ChunkState::decode(payload).filter(|it| Some(it.stat.id) == request.changed_chunk())?],
     };
-    Some(PoolReply { error, status, detail, chunks })
+    Some(PoolReply { error, status, classes, detail, chunks })
 }
 
 /// Decodes the payload of a page. Returns `None` unless its chunks belong to `lane` and ascend from `after`,
@@ -462,7 +477,14 @@ mod tests {
         let sealed = Some(Seal { length: 4096 });
         let stat = ChunkStat { id, epoch: Epoch(3), secret: SegmentSecret([4; 16]), sealed };
         let place = Place { device: Uuid::max(), driver: ReactorId(6), slot: 7 };
-        ChunkState { stat, place, device_offset: 8, is_failing: true, is_leaving: false }
+        ChunkState {
+            stat,
+            place,
+            device_offset: 8,
+            is_failing: true,
+            is_leaving: false,
+            class: DeviceClass(9),
+        }
     }
 
     #[test]
@@ -479,21 +501,26 @@ mod tests {
 
     #[test]
     fn the_largest_reply_fits_and_no_truncation_decodes() {
+        let space = ClassSpace {
+            class: DeviceClass::FLASH,
+            slots: [5; REPLICAS_MAX],
+            free: [6; REPLICAS_MAX],
+            writable_devices: 1,
+            has_failed: false,
+        };
+        assert_eq!(space.encode().len(), CLASS_BYTES);
         let status = PoolStatus {
             sequence: 1,
             generation: 2,
             chunk_bytes: 3,
             align_bytes: 4,
-            slots: [5; REPLICAS_MAX],
-            free: [6; REPLICAS_MAX],
-            writable_devices: 1,
-            has_failed: false,
+            space,
             inventory: Inventory::Partial,
         };
         let error = Some(StoreError::Fenced { fence: 7 });
         let detail =
             Detail::Page { fence: Epoch(8), last: Some(state(1).stat.id), inventory: Inventory::Partial };
-        let reply = PoolArgs { error, status: Some(status), detail };
+        let reply = PoolArgs { error, status: Some(status), class_count: 2, detail };
         let bytes = reply.encode();
         assert!(bytes.len() <= ARGS_BYTES_MAX && state(1).encode().len() <= STATE_BYTES_MAX);
         assert_eq!(PoolArgs::decode(&bytes), Some(reply));

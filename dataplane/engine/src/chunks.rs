@@ -15,7 +15,9 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::mesh::ReactorId;
 use rustc_hash::FxHasher;
 
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret};
+use crate::ids::{
+    ChunkId, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret,
+};
 use crate::slices::walk;
 
 /// A range of segment or stripe numbers.
@@ -369,7 +371,8 @@ pub trait Chunk: Clone + 'static {
         false
     }
 
-    /// Returns true if the chunk's device is being drained. The chunk stays valid, and the rebuild replaces it by a copy.
+    /// Returns true if the chunk's device is being drained, or is not of the [class](Chunks::set_class) of the store. The chunk
+    /// stays valid, and the rebuild replaces it by a copy.
     fn is_leaving(&self) -> bool {
         false
     }
@@ -417,6 +420,12 @@ pub trait Chunks: Clone + 'static {
 
     /// Returns the store's geometry and current state.
     fn info(&self) -> StoreInfo;
+
+    /// Restricts the store to the devices of `class`. New chunks, reservations, [`Self::info`] and [`Self::can_hold`] then concern
+    /// only those devices, and the chunks on other devices are [leaving](Chunk::is_leaving). A new store uses all devices.
+    fn set_class(&self, class: DeviceClass) {
+        let _ = class;
+    }
 
     /// Returns false if the store is on another node.
     fn is_local(&self) -> bool {
@@ -650,4 +659,3 @@ impl Space {
         if is_short { Self::Short(free) } else { Self::Ample }
     }
 }
-

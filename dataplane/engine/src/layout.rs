@@ -14,7 +14,7 @@
 //! The coordinator changes the layout while the lane is open. `docs/design/placement.md` has the design.
 
 use crate::chunks::Ordinals;
-use crate::ids::{LaneId, REPLICAS_MAX, STORES_MAX, StoreSet};
+use crate::ids::{DeviceClass, LaneId, REPLICAS_MAX, STORES_MAX, StoreSet};
 
 /// What a store holds. The stores of each kind have numbers of their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,13 +49,22 @@ pub struct StoreRecord {
     pub domain: u8,
     /// True if the lane must create no further chunk in the store.
     pub is_leaving: bool,
+    /// The class of the devices that take its chunks. When the class changes, the lane moves the chunks within the store.
+    pub class: DeviceClass,
 }
 
 impl StoreRecord {
     /// Returns the record of a store on `node`, in a failure domain of its own.
     #[must_use]
     pub fn new(number: u8, node: u64) -> Self {
-        Self { number, joined: 0, nodes: vec![node], domain: number, is_leaving: false }
+        Self {
+            number,
+            joined: 0,
+            nodes: vec![node],
+            domain: number,
+            is_leaving: false,
+            class: DeviceClass::ANY,
+        }
     }
 }
 

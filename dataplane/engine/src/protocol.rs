@@ -20,13 +20,16 @@ use crate::chunks::{
     ChunkAddress, ChunkStat, CopyError, GcResponse, Inventory, Ordinals, Pull, RepairRank, Reserve, Seal,
     StoreError,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentSecret};
+use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentSecret};
 
 /// The error of a store that is unreachable, or that cannot tell.
 pub const GONE: StoreError = StoreError::Disk(DiskError::Gone);
 
 /// The maximum number of chunks in one page of a listing.
 pub const PAGE_CHUNKS_MAX: usize = 1024;
+
+/// The maximum number of classes in one reply: those of a pool's devices, their former ones, and [`DeviceClass::FLASH`].
+pub const REPLY_CLASSES_MAX: usize = 33;
 
 /// The future of a request that is off the I/O path.
 pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T>>>;
@@ -89,8 +92,15 @@ pub struct PullRequest {
 pub enum PoolRequest {
     /// Asks only for the [`PoolStatus`].
     Status,
-    /// Creates a chunk of a lane that has `ordinals` in the pool.
-    Create { id: ChunkId, epoch: Epoch, secret: SegmentSecret, reserve: Reserve, ordinals: Ordinals },
+    /// Creates a chunk of a lane that has `ordinals` in the pool, on a device of `class`.
+    Create {
+        id: ChunkId,
+        epoch: Epoch,
+        secret: SegmentSecret,
+        reserve: Reserve,
+        ordinals: Ordinals,
+        class: DeviceClass,
+    },
     /// Seals a chunk.
     Seal { id: ChunkId, epoch: Epoch, seal: Seal },
     /// Deletes a chunk.
@@ -102,9 +112,9 @@ pub enum PoolRequest {
     /// Asks for the page of the lane's chunks that follows `after`.
     List { lane: LaneId, after: Option<ChunkId> },
     /// Replaces the lane's space reservation.
-    Reserve { lane: LaneId, epoch: Epoch, segments: u32, force: bool, ordinals: Ordinals },
-    /// Asks the other lanes to reclaim space.
-    Gc { lane: LaneId },
+    Reserve { lane: LaneId, epoch: Epoch, segments: u32, force: bool, ordinals: Ordinals, class: DeviceClass },
+    /// Asks the other lanes to reclaim space on the devices of `class`.
+    Gc { lane: LaneId, class: DeviceClass },
     /// Waits for the next GC request to a lane on the pool's own node.
     ListenForGc { lane: LaneId, response: GcResponse },
     /// Announces that the lane copies chunks from or to this node.
@@ -136,6 +146,8 @@ pub struct PoolReply {
     pub error: Option<StoreError>,
     /// `None` if the node has not opened its devices yet, or has not executed the request.
     pub status: Option<PoolStatus>,
+    /// The space of each class that has some of the pool's devices, but not all.
+    pub classes: Vec<ClassSpace>,
     /// The part that depends on the request.
     pub detail: Detail,
     /// The page of a listing, or else the chunk that the request names, if it exists.
@@ -144,8 +156,13 @@ pub struct PoolReply {
 
 impl PoolReply {
     /// The reply to a request that was not executed.
-    pub const REFUSED: Self =
-        Self { error: Some(GONE), status: None, detail: Detail::None, chunks: Vec::new() };
+    pub const REFUSED: Self = Self {
+        error: Some(GONE),
+        status: None,
+        classes: Vec::new(),
+        detail: Detail::None,
+        chunks: Vec::new(),
+    };
 }
 
 /// The state of a pool when it replied.
@@ -159,6 +176,17 @@ pub struct PoolStatus {
     pub chunk_bytes: u32,
     /// The alignment of appends and reads, in bytes.
     pub align_bytes: u32,
+    /// The space of all devices, under the narrowest class that includes them.
+    pub space: ClassSpace,
+    /// Whether the pool has all the node's devices.
+    pub inventory: Inventory,
+}
+
+/// The space on the devices of one class of a pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClassSpace {
+    /// The class.
+    pub class: DeviceClass,
     /// The slots, counted in segments with 1 to [`REPLICAS_MAX`] replicas in this pool.
     pub slots: [u32; REPLICAS_MAX],
     /// The free slots, counted like `slots`.
@@ -167,8 +195,6 @@ pub struct PoolStatus {
     pub writable_devices: u8,
     /// True if all devices have failed.
     pub has_failed: bool,
-    /// Whether the pool has all the node's devices.
-    pub inventory: Inventory,
 }
 
 /// The part of a [`PoolReply`] that depends on the request.
@@ -209,6 +235,8 @@ pub struct ChunkState {
     pub is_failing: bool,
     /// True if its device is being drained.
     pub is_leaving: bool,
+    /// The class of its device.
+    pub class: DeviceClass,
 }
 
 /// Why a [`PoolRequest`] has no reply.

@@ -62,6 +62,7 @@ storageClass:
   name: ashlar
   default: false
   reclaimPolicy: Delete
+  # Such as { replicas: 2, class: hdd, node-selector: zone=a }. The selector is for the labels of Ashlar's nodes.
   parameters: {}
 
 # Storage nodes on the machines of this Kubernetes cluster.
@@ -78,7 +79,8 @@ storage:
   newCluster: false
   # The project that the chart creates, and to which it confines the tokens of the driver. Never change it.
   project: kube
-  # Paths, patterns such as /dev/disk/by-id/nvme-SAMSUNG_*, or /var/lib/ashlar/FILE=SIZE.
+  # Paths, patterns such as /dev/disk/by-id/nvme-SAMSUNG_*, or /var/lib/ashlar/FILE=SIZE. A suffix such as
+  # ,archive sets the class of these devices, which is otherwise detected.
   devices: []
   # Further tables of the configuration, such as [reactors] and [memory].
   config: ""

@@ -1,4 +1,5 @@
-# The chart creates the class `ashlar`. This one needs 6 storage nodes, a master key and a schedule for `backup=daily`.
+# The chart creates the class `ashlar`. This one needs 6 storage nodes with hard disks, a master key and a schedule for
+# `backup=daily`.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -9,6 +10,7 @@ volumeBindingMode: WaitForFirstConsumer
 mountOptions: [discard]
 parameters:
   ec: 4+2
+  class: hdd
   compress: zstd
   encrypt: "true"
   csi.storage.k8s.io/fstype: xfs

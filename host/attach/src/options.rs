@@ -6,14 +6,15 @@ use std::str::FromStr;
 
 use ashlar_config::{Bytes, duration};
 use ashlar_state::{
-    Compression, ErasureCode, FailureDomain, Labels, Name, QosChange, REPLICAS_MAX, Retention,
-    SnapshotVolumeName,
+    Compression, DeviceClass, ErasureCode, FailureDomain, Labels, Name, NodeSelector, QosChange,
+    REPLICAS_MAX, Retention, SnapshotVolumeName,
 };
 
 use crate::{Error, ErrorKind, Result};
 
-const KEYS: &str = "size, replicas, ec, compress, dedup, encrypt, failure-domain, fs, snapshot, transport, iops-max, \
-                    iops-burst, bandwidth-max, bandwidth-burst, snapshot-every, snapshot-keep, backup and labels";
+const KEYS: &str = "size, replicas, ec, compress, dedup, encrypt, failure-domain, class, node-selector, fs, snapshot, \
+                    transport, iops-max, iops-burst, bandwidth-max, bandwidth-burst, snapshot-every, snapshot-keep, backup \
+                    and labels";
 /// The label by which the schedule that the option `backup` names selects its groups.
 pub(crate) const BACKUP_LABEL: &str = "backup";
 /// Maximum length of a value, in bytes. A list of labels is the longest.
@@ -122,6 +123,10 @@ pub struct VolumeOptions {
     pub encrypt: bool,
     /// The failure domain.
     pub failure_domain: Option<String>,
+    /// The class of the devices.
+    pub class: Option<DeviceClass>,
+    /// The conditions on the labels of the storage nodes; `Some(None)` stands for all nodes.
+    pub node_selector: Option<Option<NodeSelector>>,
     /// The file system. The cluster does not store it.
     pub file_system: Option<FileSystem>,
     /// The source of a clone: `GROUP@SNAPSHOT` or `GROUP@SNAPSHOT/VOLUME`.
@@ -159,6 +164,11 @@ impl VolumeOptions {
         Err(Error::new(ErrorKind::Invalid, "use the options", cause))
     }
 
+    /// Returns the class and the node selector as the API takes them.
+    pub(crate) fn devices(&self) -> (Option<String>, Option<String>) {
+        (self.class.map(String::from), self.node_selector.clone().flatten().map(String::from))
+    }
+
     fn set(&mut self, key: &str, value: &str) -> Result<()> {
         let invalid = |cause: &dyn fmt::Display| {
             Error::new(ErrorKind::Invalid, format!("use the option `{key:.80}`"), cause)
@@ -187,6 +197,11 @@ impl VolumeOptions {
             "encrypt" => self.encrypt = value.parse().map_err(|_| invalid(&"it must be true or false"))?,
             "failure-domain" => {
                 self.failure_domain = text(FailureDomain::parse(value).map(|_| value.into()))?
+            }
+            "class" => self.class = Some(DeviceClass::parse(value).map_err(|it| invalid(&it))?),
+            "node-selector" => {
+                let selector = (value != "none").then(|| NodeSelector::parse(value)).transpose();
+                self.node_selector = Some(selector.map_err(|it| invalid(&it))?);
             }
             "fs" => self.file_system = Some(value.parse()?),
             "snapshot" => self.snapshot = text(SnapshotVolumeName::parse(value).map(String::from))?,

@@ -114,7 +114,9 @@ impl Cluster {
                 }
             });
             for batch in reports.collect::<Vec<_>>().chunks(USAGE_REPORTS_MAX) {
-                let capacity_bytes = Some(state.placer().node_load(node).capacity_bytes);
+                let capacity_bytes = Some(
+                    [(ashlar_state::DeviceClass::SSD, state.placer().node_load(node).capacity_bytes)].into(),
+                );
                 self.submit(
                     node,
                     Action::Report(NodeReport::ReportUsage { capacity_bytes, groups: batch.to_vec() }),

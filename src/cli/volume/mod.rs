@@ -126,13 +126,15 @@ pub(crate) struct Create {
 }
 
 /// The options that apply only to log-structured volumes.
-const LOG_OPTIONS: [&str; 10] = [
+const LOG_OPTIONS: [&str; 12] = [
     "thick",
     "compress",
     "replicas",
     "ec",
     "min_replicas",
     "failure_domain",
+    "class",
+    "node_selector",
     "lanes",
     "dedup",
     "encrypt",
@@ -168,6 +170,13 @@ struct Settings {
     /// default that of the existing group; otherwise node if several nodes have devices, else device
     #[arg(long, value_name = "DOMAIN")]
     failure_domain: Option<String>,
+    /// Store the volume's group on devices of this class: nvme, ssd, hdd, flash (nvme and ssd), any, or a name that devices
+    /// were given. By default that of the existing group; otherwise flash, or hdd if too few nodes have flash
+    #[arg(long)]
+    class: Option<String>,
+    /// Store the volume's group only on nodes whose labels match, such as zone=a,tier!=edge
+    #[arg(long, value_name = "SELECTOR")]
+    node_selector: Option<String>,
     /// Stripe the volume's group over this many reactors, for volumes that need more than one CPU core; by
     /// default that of the existing group, otherwise 1 per 256 GiB. Fixed by the group's first volume
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=16))]
@@ -220,6 +229,12 @@ pub(crate) struct CloneArgs {
     /// Failure domain of a new group: device, node, or a node label such as rack
     #[arg(long, value_name = "DOMAIN")]
     failure_domain: Option<String>,
+    /// Device class of a new group, such as nvme, flash or hdd; the class of the source is not inherited
+    #[arg(long)]
+    class: Option<String>,
+    /// Store a new group only on nodes whose labels match, such as zone=a
+    #[arg(long, value_name = "SELECTOR")]
+    node_selector: Option<String>,
     /// Compression of a new group; by default that of the source
     #[arg(long, value_name = "ALGORITHM", value_parser = group::compression_parser())]
     compress: Option<Compression>,
@@ -342,6 +357,8 @@ impl Settings {
             erasure_code: self.ec,
             min_replicas: self.min_replicas,
             failure_domain: self.failure_domain,
+            class: self.class,
+            node_selector: self.node_selector,
             lanes: self.lanes,
             dedup: self.dedup,
             encrypt: self.encrypt,
@@ -365,6 +382,8 @@ impl CloneArgs {
             preferred_node: self.prefer_node,
             erasure_code: self.ec,
             failure_domain: self.failure_domain,
+            class: self.class,
+            node_selector: self.node_selector,
             dedup: self.dedup,
             encrypt: self.encrypt,
             labels: self.label.into_iter().collect(),

@@ -46,7 +46,7 @@ fn change(
     perform: impl FnOnce(&mut Testbed),
     is_done: impl Fn(&Testbed) -> bool,
 ) {
-    let plan = bed.api().client.plan(change, node, None, &[]).unwrap();
+    let plan = bed.api().client.plan(change, node, None, &[], None).unwrap();
     let (before, began) = (bed.rebuilt_bytes(), Instant::now());
     perform(bed);
     bed.wait_until_settled(&format!("{} {node}", change.as_str()), is_done);

@@ -1,6 +1,7 @@
 //! Clusters of several processes: joining, requests through any node, failures and recovery.
 
 mod backup;
+mod classes;
 mod clones;
 mod credentials;
 mod dedup;

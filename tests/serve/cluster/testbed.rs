@@ -66,6 +66,15 @@ impl Testbed {
         self.nodes.insert(name.to_owned(), (node, dir));
     }
 
+    /// Gives a node a second device, of the class `hdd`.
+    pub fn add_hard_disk(&self, name: &str, device_mib: u64) {
+        let (node, dir) = &self.nodes[name];
+        run_eventually(
+            node,
+            &format!("device add {} --size {device_mib}MiB --class hdd", dir.path("hdd").display()),
+        );
+    }
+
     /// Kills a node, and deletes its data.
     pub fn kill(&mut self, name: &str) {
         self.nodes.remove(name).unwrap().0.crash();
@@ -246,11 +255,11 @@ fn assert_no_orphans(nodes: &[(String, NodeDir)]) {
     let state = states.max_by_key(ashlar_state::State::applied).unwrap();
     let layout_of = |lane| state.catalog().group_of_lane(lane).map(|(_, group)| &group.layout);
     let mut segments: BTreeMap<(GroupId, String), u64> = BTreeMap::new();
-    for (name, dir) in nodes.iter().filter(|(_, dir)| dir.path("disk").exists()) {
+    let disks = nodes.iter().flat_map(|(name, dir)| ["disk", "hdd"].map(|file| (name, dir.path(file))));
+    for (name, path) in disks.filter(|(_, path)| path.exists()) {
         let node = state.membership().find_node(&Name::parse(name).unwrap()).unwrap().node_id;
         let mut dump = Command::new(binary::path());
-        let output =
-            dump.args(["debug", "dump", "--device"]).arg(dir.path("disk")).arg("slots").output().unwrap();
+        let output = dump.args(["debug", "dump", "--device"]).arg(path).arg("slots").output().unwrap();
         assert!(output.status.success(), "{output:?}");
         for line in String::from_utf8(output.stdout).unwrap().lines().filter(|line| line.starts_with("slot"))
         {

@@ -285,6 +285,20 @@ async fn capacity_and_placement_follow_topology_and_redundancy() {
     assert!((3500..4096).contains(&capacity("x", "2").await));
     assert_eq!([capacity("x", "3").await, capacity("y", "1").await], [0, 0]);
 
+    let disk = fixture.dir.path("disk2");
+    cli_ok(&fixture.node, &["device", "add", disk.to_str().unwrap(), "--size", "2GiB", "--class", "hdd"]);
+    let capacity_with = async |key, value| {
+        let request = GetCapacityRequest { parameters: map(&[(key, value)]), ..Default::default() };
+        reply(csi.controller().get_capacity(request).await).unwrap().available_capacity / MIB
+    };
+    assert!((7000..8192).contains(&capacity_with("node-selector", "!edge").await));
+    assert!((1500..2048).contains(&capacity_with("class", "hdd").await));
+    assert_eq!([capacity_with("class", "nvme").await, capacity_with("node-selector", "edge").await], [0, 0]);
+    let parameters = map(&[("class", "hdd"), ("node-selector", "!edge")]);
+    csi.create(CreateVolumeRequest { parameters, ..new_volume("cold") }).await.unwrap();
+    let group = fixture.node.client.groups().unwrap().groups.remove(0);
+    assert_eq!((group.class.as_deref(), group.node_selector.as_deref()), (Some("hdd"), Some("!edge")));
+
     let machine =
         reply(csi.node().node_get_info(NodeGetInfoRequest {}).await).unwrap().accessible_topology.unwrap();
     assert_eq!(machine.segments, map(&[("zone", "x"), ("csi.ashlar.io/node", "n")]));

@@ -357,6 +357,8 @@ pub fn volume(name: &str, backing: Backing, size_bytes: Option<u64>) -> CreateVo
         erasure_code: None,
         min_replicas: None,
         failure_domain: None,
+        class: None,
+        node_selector: None,
         lanes: None,
         dedup: None,
         encrypt: false,

@@ -52,7 +52,7 @@ fn verify(site: &Site, nsid: u32, mibs: Range<usize>) {
 
 fn await_free_mib(site: &Site, mib: usize) {
     site.node().wait_until(&format!("{mib} MiB are free"), || {
-        site.node().client.status().unwrap().capacity.node_free_bytes.values().sum::<u64>()
+        site.node().client.status().unwrap().capacity.classes["any"].node_free_bytes.values().sum::<u64>()
             >= (mib * MIB) as u64
     });
 }

@@ -148,6 +148,7 @@ const POLICY: &[(&str, &str, Access, Confined)] = &[
     ("GET", "/v1/devices", VIEWER, Refused),
     ("POST", "/v1/devices", ADMIN, Refused),
     ("GET", "/v1/devices/{device}", VIEWER, Refused),
+    ("PATCH", "/v1/devices/{device}", ADMIN, Refused),
     ("DELETE", "/v1/devices/{device}", ADMIN, Refused),
     ("GET", "/v1/devices/{device}/loss", VIEWER, Refused),
     ("POST", "/v1/devices/{device}/replace", ADMIN, Refused),
@@ -275,6 +276,7 @@ cluster_wide! {
     api::PinGroupRequest,
     api::RotateMasterKeyRequest,
     api::SalvageRequest,
+    api::UpdateDeviceRequest,
     api::UpdateNodeRequest,
     api::UpdateProjectRequest,
     api::UpdateRemoteRequest,
@@ -288,7 +290,8 @@ naming! {
     // The handler checks `from`, which may be a template.
     api::CloneVolumeRequest {
         name, dedup;
-        from, replicas, node, preferred_node, erasure_code, failure_domain, read_only, encrypt, compression, labels
+        from, replicas, node, preferred_node, erasure_code, failure_domain, class, node_selector, read_only, encrypt,
+        compression, labels
     }
     api::CreateHostRequest { name; nqn, iqn, chap_secret, mutual_chap_secret, chap_user, node, limits }
     api::CreateSnapshotRequest { name; }
@@ -299,7 +302,9 @@ naming! {
     api::SetScheduleRequest { ; interval_seconds, retention }
     api::TestFailoverRequest { group; }
     api::TlsPolicyRequest { ; policy }
-    api::UpdateGroupRequest { dedup; compression, replicas, erasure_code, min_replicas, failure_domain, labels }
+    api::UpdateGroupRequest {
+        dedup; compression, replicas, erasure_code, min_replicas, failure_domain, class, node_selector, any_node, labels
+    }
     api::UpdateHostRequest { ; limits, nqn, iqn, node }
     api::UpdateVolumeRequest { name; size_bytes, allow_shrink, limits }
 }
@@ -347,7 +352,7 @@ impl RequestBody for api::CreateVolumeRequest {
         let Self {
             name, dedup, backing, size_bytes: _, block_size_bytes: _, read_only: _, compression: _, replicas: _,
             erasure_code: _, min_replicas: _, failure_domain: _, lanes: _, encrypt: _, limits: _, force: _, node: _,
-            preferred_node: _, labels: _,
+            preferred_node: _, labels: _, class: _, node_selector: _,
         } = self;
         match backing {
             Backing::Log { .. } => Ok(dedup.iter().chain([name]).collect()),
@@ -436,6 +441,9 @@ impl RequestBody for api::BackupJobRequest {
                 erasure_code: _,
                 min_replicas: _,
                 failure_domain: _,
+                class: _,
+                node_selector: _,
+                any_node: _,
                 compression: _,
                 thick: _,
                 no_dedup: _,

@@ -12,18 +12,18 @@ use uuid::Uuid;
 use super::cluster::{self, named_node};
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery, Caller};
-use super::{operations, report};
+use super::{operations, parse, report};
 use ashlar_api::{
     AddDeviceRequest, DataLossView, DeviceBackend, DeviceList, DeviceRemovalView, DeviceView, ErrorBody,
-    OperationView, ReopenDeviceRequest, ReplaceDeviceRequest, ReplacementView,
+    OperationView, ReopenDeviceRequest, ReplaceDeviceRequest, ReplacementView, UpdateDeviceRequest,
 };
 use ashlar_control::service::{ControlHandle, Scope, device_view, find_device};
-use ashlar_state::{ApiError, Device};
+use ashlar_state::{Action, ApiError, Device, DeviceClass};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
         .routes(routes!(list, add))
-        .routes(routes!(show, remove))
+        .routes(routes!(show, update, remove))
         .routes(routes!(replace))
         .routes(routes!(reopen))
         .routes(routes!(show_device_loss))
@@ -80,6 +80,29 @@ async fn show(
     ApiQuery(params): ApiQuery<NodeParams>,
 ) -> Result<Json<DeviceView>, HttpError> {
     let found = find(&control, &device, params.node.as_deref(), &format!("show device {device}"))?;
+    Ok(view(&control, &found).await)
+}
+
+/// Change the class of a device
+///
+/// The groups whose class does not include the new one move their data off the device in the background.
+#[utoipa::path(
+    patch, path = "/v1/devices/{device}", operation_id = "update_device",
+    tag = "devices", request_body = UpdateDeviceRequest,
+    params(("device" = String, Path, description = "UUID or path of the device, with `/` encoded as `%2F`")),
+    responses(
+        (status = 200, body = DeviceView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn update(
+    Caller(control): Caller,
+    ApiPath(device): ApiPath<String>,
+    ApiJson(UpdateDeviceRequest { class }): ApiJson<UpdateDeviceRequest>,
+) -> Result<Json<DeviceView>, HttpError> {
+    let what = format!("change device {device}");
+    let (class, found) = (parse(DeviceClass::parse(&class), &what)?, find(&control, &device, None, &what)?);
+    control.submit(Action::SetDeviceClass { device: found.id, class }).await?;
     Ok(view(&control, &found).await)
 }
 

@@ -1,6 +1,6 @@
 //! `/v1/groups`
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -20,7 +20,8 @@ use ashlar_api::{
 };
 use ashlar_control::service::{ControlHandle, Scope, check_conversion_space, group_view};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, ErasureCode, FailureDomain, Name, OperationKind, Selector,
+    Action, ApiError, ApiErrorKind, DeviceClass, ErasureCode, FailureDomain, Name, NodeSelector,
+    OperationKind, Selector,
 };
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -117,7 +118,7 @@ async fn show(
     view(&control, &parse(Name::parse(&name), &what)?, &what).await
 }
 
-/// Change a group's compression, replication, erasure code, dedup domain or labels
+/// Change a group's compression, replication, erasure code, device class, node selector, dedup domain or labels
 #[utoipa::path(
     patch, path = "/v1/groups/{name}", operation_id = "update_group",
     tag = "groups", request_body = UpdateGroupRequest,
@@ -138,9 +139,17 @@ async fn update(
         return Err(ApiError::new(ApiErrorKind::Invalid, what, "the request changes nothing").into());
     }
     let domain = optional(request.dedup.as_deref(), Name::parse, &what)?;
-    let changes_policy = UpdateGroupRequest { dedup: None, labels: BTreeMap::new(), ..request.clone() }
-        != UpdateGroupRequest::default();
-    let action = Action::SetGroupPolicy {
+    let changes_layout =
+        request.replicas.is_some() || request.erasure_code.is_some() || request.failure_domain.is_some();
+    let changes_policy = changes_layout || request.compression.is_some() || request.min_replicas.is_some();
+    let changes_devices = request.class.is_some() || request.node_selector.is_some() || request.any_node;
+    let devices = Action::SetGroupDevices {
+        group: group.clone(),
+        class: optional(request.class.as_deref(), DeviceClass::parse, &what)?,
+        node_selector: optional(request.node_selector.as_deref(), NodeSelector::parse, &what)?,
+        any_node: request.any_node,
+    };
+    let policy = Action::SetGroupPolicy {
         group: group.clone(),
         compression: request.compression,
         replicas: request.replicas,
@@ -149,13 +158,24 @@ async fn update(
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
     };
     let state = control.state();
-    let may_convert =
-        request.replicas.is_some() || request.erasure_code.is_some() || request.failure_domain.is_some();
-    if let Some(id) = state.catalog().groups().get(&group).filter(|_| may_convert).map(|group| group.id) {
-        let live = report(&control, &state, Scope::Objects { volumes: Vec::new(), groups: vec![id] }).await;
-        check_conversion_space(&state, &live, &action).map_err(|reason| reason.into_error(what.clone()))?;
+    let mut actions = Vec::from_iter(
+        changes_devices.then_some(devices).into_iter().chain(changes_policy.then_some(policy)),
+    );
+    // More replicas may need the new devices first, and the new devices may need fewer replicas first.
+    if actions.len() > 1 && state.check_sequence(&actions, None).is_err() {
+        actions.reverse();
     }
-    let mut actions = Vec::from_iter(changes_policy.then_some(action));
+    if let Some(id) =
+        state.catalog().groups().get(&group).filter(|_| changes_layout || changes_devices).map(|it| it.id)
+    {
+        // Only a full report has the space of each class, which a single node does not record in the control state.
+        let is_single = changes_devices && state.membership().nodes().len() == 1;
+        let scope =
+            if is_single { Scope::All } else { Scope::Objects { volumes: Vec::new(), groups: vec![id] } };
+        let live = report(&control, &state, scope).await;
+        check_conversion_space(&state, &live, &group, &actions)
+            .map_err(|reason| reason.into_error(what.clone()))?;
+    }
     if !request.labels.is_empty() {
         actions.push(Action::SetGroupLabels { group: group.clone(), labels: request.labels });
     }

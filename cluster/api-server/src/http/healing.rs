@@ -208,6 +208,8 @@ struct PlanParams {
     capacity_bytes: Option<u64>,
     /// For `add`: the node's labels, as `KEY=VALUE` separated by commas.
     labels: Option<String>,
+    /// For `add`: the class of the node's devices; by default the most common one.
+    class: Option<String>,
 }
 
 /// Predict what adding, draining or losing a node would move; changes nothing
@@ -220,7 +222,7 @@ struct PlanParams {
 )]
 async fn plan(
     State(control): State<ControlHandle>,
-    ApiQuery(PlanParams { change, node, capacity_bytes, labels }): ApiQuery<PlanParams>,
+    ApiQuery(PlanParams { change, node, capacity_bytes, labels, class }): ApiQuery<PlanParams>,
 ) -> Result<Json<PlanView>, HttpError> {
     let (what, state) = (format!("plan to {} node {node}", change.as_str()), control.state());
     let name = parse(Name::parse(&node), &what)?;
@@ -232,9 +234,10 @@ async fn plan(
         PlannedChange::Add => Scenario::Add {
             capacity_bytes: capacity_bytes.unwrap_or_else(|| largest_node_bytes(&state)),
             labels: parse_labels(labels.as_deref().unwrap_or_default(), &what)?,
+            class: super::optional(class.as_deref(), ashlar_state::DeviceClass::parse, &what)?,
         },
-        _ if capacity_bytes.is_some() || labels.is_some() => {
-            return refuse(ApiErrorKind::Invalid, "only a new node takes a capacity and labels");
+        _ if capacity_bytes.is_some() || labels.is_some() || class.is_some() => {
+            return refuse(ApiErrorKind::Invalid, "only a new node takes a capacity, labels and a class");
         }
         PlannedChange::Drain => Scenario::Drain(find(&state, &node, &what)?.node_id),
         PlannedChange::Lose => Scenario::Lose(find(&state, &node, &what)?.node_id),

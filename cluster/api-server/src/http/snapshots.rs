@@ -27,8 +27,8 @@ use ashlar_control::service::{
     Applied, ControlHandle, DiffQuery, Scope, SnapshotSpace, snapshot_view, volume_view,
 };
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, DedupRole, ErasureCode, FailureDomain, Group, Name, NewVolume, Schedule,
-    Snapshot, SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
+    Action, ApiError, ApiErrorKind, DedupRole, DeviceClass, ErasureCode, FailureDomain, Group, Name,
+    NewVolume, NodeSelector, Schedule, Snapshot, SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
 };
 
 /// Timeout for snapshot space usage, after which the response omits it. Longer than the engine needs to
@@ -348,6 +348,8 @@ async fn clone(
         compression: request.compression,
         erasure_code: optional(request.erasure_code.as_deref(), ErasureCode::parse, &what)?,
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
+        class: optional(request.class.as_deref(), DeviceClass::parse, &what)?,
+        node_selector: optional(request.node_selector.as_deref(), NodeSelector::parse, &what)?,
         dedup: optional(request.dedup.as_deref(), Name::parse, &what)?.map(DedupRole::Participant),
         labels: parse(request.labels.try_into(), &what)?,
         ..plain.clone()

@@ -21,8 +21,8 @@ use ashlar_api::{
 };
 use ashlar_control::service::{Applied, ControlHandle, Scope, volume_view};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Backing, DedupRole, ErasureCode, FailureDomain, Name, NewVolume, Reason,
-    Selector, VolumeId, VolumeName, round_up_to_block,
+    Action, ApiError, ApiErrorKind, Backing, DedupRole, DeviceClass, ErasureCode, FailureDomain, Name,
+    NewVolume, NodeSelector, Reason, Selector, VolumeId, VolumeName, round_up_to_block,
 };
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -212,6 +212,8 @@ async fn create(
         erasure_code: optional(request.erasure_code.as_deref(), ErasureCode::parse, &what)?,
         min_replicas: request.min_replicas,
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
+        class: optional(request.class.as_deref(), DeviceClass::parse, &what)?,
+        node_selector: optional(request.node_selector.as_deref(), NodeSelector::parse, &what)?,
         lanes: request.lanes,
         dedup: optional(request.dedup.as_deref(), Name::parse, &what)?.map(DedupRole::Participant),
         limits: request.limits,

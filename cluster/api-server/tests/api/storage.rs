@@ -20,6 +20,8 @@ fn log(name: &str) -> CreateVolumeRequest {
         erasure_code: None,
         min_replicas: None,
         failure_domain: None,
+        class: None,
+        node_selector: None,
         lanes: None,
         dedup: None,
         encrypt: false,
@@ -147,6 +149,7 @@ fn low_space_raises_a_warning() {
     let (server, client) = start();
     assert_eq!(client.status().unwrap().findings, []);
     let pool = ashlar_control::service::PoolSpace {
+        class: ashlar_state::DeviceClass::ANY,
         total_bytes: 100,
         free_bytes: 19,
         threshold_bytes: 20,

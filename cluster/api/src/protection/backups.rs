@@ -59,6 +59,13 @@ pub enum BackupJobRequest {
         min_replicas: Option<u8>,
         /// Its failure domain: `device`, `node`, or a label of nodes.
         failure_domain: Option<String>,
+        /// The class of its devices.
+        class: Option<String>,
+        /// The conditions on the labels of its nodes.
+        node_selector: Option<String>,
+        /// Whether it lacks the original node selector.
+        #[serde(default)]
+        any_node: bool,
         /// Its compression.
         compression: Option<Compression>,
         /// Whether all its volumes are thick, or all are thin.

@@ -141,7 +141,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         is_incomplete: _,
         scrubs,
         reclaimable_bytes,
-        free_bytes,
+        classes,
         corruptions,
         pools,
         moving,
@@ -163,7 +163,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
     total.unavailable.extend(unavailable);
     total.unreadable.extend(unreadable);
     total.scrubs.extend(scrubs);
-    total.free_bytes.extend(free_bytes);
+    total.classes.extend(classes);
     total.corruptions.extend(corruptions);
     total.moving.extend(moving);
     total.outdated_stripes.extend(outdated_stripes);

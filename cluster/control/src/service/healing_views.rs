@@ -81,8 +81,12 @@ fn catch_up_view(state: &State, live: &Live) -> Option<RebuildView> {
     let progress = || running().filter_map(|operation| live.storage.operations.get(&operation.id));
     let done_bytes: u64 = progress().map(|progress| progress.done_bytes).sum();
     let total_bytes = done_bytes.max(progress().map(|progress| progress.total_bytes).sum());
+    let is_converting =
+        |id| state.catalog().group_by_id(id).is_some_and(|(_, it)| it.usage.converting_from.is_some());
+    let is_policy =
+        live.storage.degraded.is_empty() && live.storage.rebuilds.keys().copied().any(is_converting);
     Some(RebuildView {
-        causes: vec!["catch-up".to_owned()],
+        causes: vec![if is_policy { MoveCause::Policy.as_str() } else { "catch-up" }.to_owned()],
         groups: live.storage.rebuilds.len() as u64,
         done_bytes,
         total_bytes,
@@ -201,6 +205,7 @@ pub fn explanation_view(
     let redundancy = Redundancy::of(state, live, group);
     let replicas = replica_views(state, cluster, group, &redundancy);
     let mut reasons = placement_reasons(state, name, group);
+    reasons.extend(class_reasons(state, group));
     reasons.extend(group.store_kinds().filter_map(|kind| copyset_reason(state, group, kind)));
     reasons.extend(group.nodes().filter_map(|node| node_reason(state, live, group, node)));
     // The devices of a single node are not known here.
@@ -309,6 +314,20 @@ fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
     vec![policy, format!("{preference} node {}, {outcome}", state.membership().node_name(node))]
 }
 
+/// Explains which devices a group uses, unless it may use all, and which of its nodes do not suit it.
+fn class_reasons(state: &State, group: &Group) -> Vec<String> {
+    let is_restricted =
+        group.node_selector.is_some() || state.devices().classes().any(|own| !group.class.includes(own));
+    let filter = (is_restricted && group.has_lanes()).then(|| format!("it uses only {}", group.filter()));
+    let misplaced: BTreeSet<_> =
+        group.misplaced_stores().map(|store| (store.node, group.class_of(store))).collect();
+    let misplaced = misplaced.into_iter().map(|(node, class)| {
+        let name = state.membership().node_name(node);
+        format!("node {name} does not suit the group, and keeps its data on devices of class {class} until that data can move")
+    });
+    filter.into_iter().chain(misplaced).collect()
+}
+
 /// Explains where the shards of a group are, and which of them move.
 fn shard_reasons(state: &State, group: &Group, intact: usize) -> Vec<String> {
     let (layout, node_name) = (&group.shard_layout, |node| state.membership().node_name(node));
@@ -338,6 +357,7 @@ fn cause_text(cause: MoveCause) -> &'static str {
         MoveCause::Return => "the former node has returned",
         MoveCause::Drain => "that node is being drained, or lacks the master key",
         MoveCause::Full => "that node is nearly full",
+        MoveCause::Policy => "that node does not suit the class or the node selector of the group",
         MoveCause::Locality => "the group is wanted there",
         MoveCause::Balance => "this evens out the utilization",
         MoveCause::Convert => "the group is being converted",

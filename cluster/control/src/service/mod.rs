@@ -71,7 +71,7 @@ pub use plane::ControlPlane;
 pub use protection::transfer::{TRANSFER_BYTES_MAX, TRANSFER_EXTENTS_MAX, TRANSFER_ZERO_BYTES_MAX};
 pub use replica::AUDIT_TARGET;
 pub use salvage::plan_salvage;
-pub use space::last_known_usable_bytes;
+pub use space::{available_classes, last_known_usable_bytes};
 pub use startup::{NodeConfig, Startup};
 pub use storage::devices::{
     DeviceFault, DeviceFaultKind, DeviceSurvey, DiskSurvey, LiveRedundancy, PathKind, Presence,

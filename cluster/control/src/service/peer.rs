@@ -419,7 +419,9 @@ impl<'a, E: Env> Peers<'a, E> {
             }
             Request::Record { revision } => Response::Recorded(storage.await_recorded(revision).await),
             Request::LoadSeries(query) => Response::LoadSeries(self.data_plane.load_series(query)),
-            Request::PoolSpace { devices } => Response::PoolSpace(storage.pool_space(devices).await),
+            Request::PoolSpace { class, devices } => {
+                Response::PoolSpace(storage.pool_space(class, devices).await)
+            }
             Request::FullestPool => Response::PoolSpace(control.measured_fullest_pool()),
             Request::Outages => Response::Outages(self.healer.outages()),
             Request::Wrap(action) => Response::Wrapped(Box::new(wrap(self.replica, *action).await?)),
@@ -477,13 +479,20 @@ impl<'a, E: Env> Peers<'a, E> {
             Request::CheckResult { operation } => {
                 Response::CheckResult(storage.check_result(operation).await)
             }
-            Request::AddDevice { path, size_bytes, force } => {
+            Request::AddDevice { path, size_bytes, class, force } => {
                 let id = random_uuid(self.replica.env());
                 // The record of the caller's request may be on another node.
                 let steps = CommittedSteps::default();
-                let added =
-                    devices::add(&control.recording(steps.clone()), storage, id, path, size_bytes, force)
-                        .await;
+                let added = devices::add(
+                    &control.recording(steps.clone()),
+                    storage,
+                    id,
+                    path,
+                    size_bytes,
+                    class,
+                    force,
+                )
+                .await;
                 Response::Device(added.map(Some).map_err(|error| steps.amend(error)))
             }
             Request::SurveyDevice { device } => Response::DeviceSurvey(storage.survey_device(device).await?),

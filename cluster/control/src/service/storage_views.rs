@@ -1,5 +1,7 @@
 //! API views of devices, groups, snapshots and operations.
 
+use std::collections::BTreeSet;
+
 use super::health::group_findings;
 use super::{Live, SnapshotSpace};
 use ashlar_api::{DeviceView, GroupView, Health, OperationView, SnapshotView, SnapshotVolumeView};
@@ -14,6 +16,7 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
         node: state.membership().node_name(device.node),
         path: device.path.clone(),
         size_bytes: device.size_bytes,
+        class: device.class.to_string(),
         hardware: live.storage.hardware.get(&device.id).cloned().unwrap_or_default(),
         io: live.storage.device_io.get(&device.id).copied(),
         state: device.state,
@@ -36,7 +39,7 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
     let (layout, node_name) = (&group.layout, |node| state.membership().node_name(node));
     let leaving_nodes = |layout: &Layout| {
         let nodes = layout.stores.iter().flat_map(|it| it.nodes().skip(usize::from(!it.is_leaving())));
-        Vec::from_iter(nodes.map(node_name).collect::<std::collections::BTreeSet<_>>())
+        Vec::from_iter(nodes.map(node_name).collect::<BTreeSet<_>>())
     };
     let further_copysets = |layout: &Layout| -> Vec<Vec<String>> {
         (1..layout.copysets.len()).map(|at| layout.copyset_nodes(at).map(node_name).collect()).collect()
@@ -51,6 +54,12 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         replicas: group.policy.replicas,
         min_replicas: group.policy.min_replicas,
         failure_domain: group.failure_domain.to_string(),
+        class: group.has_lanes().then(|| group.class.to_string()),
+        node_selector: group.node_selector.as_ref().map(ToString::to_string),
+        misplaced_nodes: BTreeSet::from_iter(group.misplaced_stores().map(|it| node_name(it.node)))
+            .into_iter()
+            .collect(),
+        moving_bytes: live.storage.moving.get(&group.id).copied().unwrap_or(0),
         replica_nodes: group.replica_nodes().map(node_name).collect(),
         further_copysets: further_copysets(layout),
         draining_nodes: leaving_nodes(layout),

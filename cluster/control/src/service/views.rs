@@ -1,6 +1,7 @@
 //! API views, built from the control state and the data plane's report.
 
 use core::net::SocketAddr;
+use std::collections::BTreeMap;
 
 use super::data_plane::down_since_ms;
 use super::dedup::domain_views;
@@ -13,10 +14,10 @@ use super::space::{capacity_view, last_known_view, present_space};
 use super::{ClusterStatus, Live, LiveTarget};
 use ashlar_api::{
     AnaGroupView, AttachmentView, ChapMode, ControllerView, CountsView, DhchapView, Health, HostView,
-    LoadView, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView, TargetView,
-    VhostDeviceView, VolumeLoadView, VolumeView,
+    LoadView, MemberView, NamespaceView, NodeClassView, NodeView, Phase, ScrubView, SessionView, StatusView,
+    TargetView, VhostDeviceView, VolumeLoadView, VolumeView,
 };
-use ashlar_state::{Host, Node, NodeLoad, State, Target, TlsPolicy, Volume};
+use ashlar_state::{DeviceClass, Host, Node, NodeLoad, State, Target, TlsPolicy, Volume};
 
 /// Returns the view of one volume.
 pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
@@ -65,7 +66,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
     let nothing = LiveTarget::default();
     let here = live.targets.get(&target.name).unwrap_or(&nothing);
     let mut namespaces = Vec::with_capacity(target.namespaces.len());
-    let mut groups = std::collections::BTreeMap::new();
+    let mut groups = BTreeMap::new();
     for (nsid, id) in &target.namespaces {
         let volume = &state.catalog().volumes()[id];
         let (group, name) = (volume.group(), state.catalog().exported_name(volume));
@@ -248,8 +249,17 @@ pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) 
     let resolve =
         |addresses: &[SocketAddr]| addresses.iter().map(|address| profile.resolve(*address)).collect();
     let devices = || state.devices().of_node(id).filter(|device| device.is_open());
-    let load = state.placer().node_load(id);
-    let data_bytes = load.bytes.saturating_add(load.draining_bytes);
+    let usage = |class| {
+        let load = state.placer().class_load(id, class);
+        let data_bytes = load.bytes.saturating_add(load.draining_bytes);
+        let utilization_percent =
+            (load.capacity_bytes > 0).then(|| NodeLoad { bytes: data_bytes, ..load }.percent());
+        let devices = devices().filter(|device| class.includes(device.class)).count() as u64;
+        NodeClassView { devices, usable_bytes: load.capacity_bytes, data_bytes, utilization_percent }
+    };
+    let all = usage(DeviceClass::ANY);
+    let classes: BTreeMap<_, _> =
+        devices().map(|device| (device.class.to_string(), usage(device.class))).collect();
     MemberView {
         id: node.id,
         name: node.name.to_string(),
@@ -271,10 +281,10 @@ pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) 
         iscsi_addresses: resolve(&profile.iscsi_addresses),
         devices: devices().count() as u64,
         device_bytes: devices().fold(0, |sum, device| device.size_bytes.saturating_add(sum)),
-        usable_bytes: load.capacity_bytes,
-        data_bytes,
-        utilization_percent: (load.capacity_bytes > 0)
-            .then(|| NodeLoad { bytes: data_bytes, ..load }.percent()),
+        usable_bytes: all.usable_bytes,
+        data_bytes: all.data_bytes,
+        utilization_percent: classes.values().map(|class| class.utilization_percent).max().flatten(),
+        classes,
         volumes: state.catalog().usage_of(id).volumes as u64,
         replicas: state.catalog().stored_group_count(id) as u64,
         owned_groups: state.catalog().stored_groups_of(id).filter(|(_, group)| group.owner == id).count()

@@ -600,6 +600,7 @@ fn affects_targets(state: &State, event: &Event) -> bool {
         | Event::GroupLabelsChanged { .. }
         | Event::GroupPolicyChanged { .. }
         | Event::DedupDomainJoined { .. }
+        | Event::DeviceClassChanged { .. }
         | Event::OperationEnded { .. }
         | Event::LaneUpdated { .. }
         | Event::ReservationSaved { .. }

@@ -335,7 +335,7 @@ impl<P: Platform> Reactor<P> {
     }
 
     fn apply_state(&self, state: &State) {
-        self.engine.update_liveness();
+        self.engine.apply_state(state);
         self.peers.update(state);
         self.volumes.update(state).into_iter().for_each(|volume| self.forget_counters(volume));
     }

@@ -12,7 +12,7 @@ use ashlar_api::SelectedBackend;
 use ashlar_control::service::PathKind;
 use ashlar_env::ipc::Ipc;
 use ashlar_env::{Disk, DiskInfo, Env};
-use ashlar_state::{ApiErrorKind, DiskIdentity, Reason};
+use ashlar_state::{ApiErrorKind, DeviceClass, DiskIdentity, Reason};
 
 /// Returns true if `path` names a namespace of an NVMe controller that the userspace driver operates.
 pub(crate) fn is_pci_path(path: &str) -> bool {
@@ -86,6 +86,11 @@ pub trait DiskAccess {
     /// Returns what the disk at the path reports about itself, or `None` if the path is no disk.
     fn hardware(&self, _path: &str) -> impl Future<Output = Option<ashlar_api::HardwareView>> {
         async { None }
+    }
+
+    /// Returns the class of the disk at the path: `nvme`, `ssd` or `hdd`. A file, and a disk that does not tell, is `ssd`.
+    fn detect_class(&self, _path: &str) -> impl Future<Output = DeviceClass> {
+        async { DeviceClass::SSD }
     }
 
     /// Returns true if the NVMe controller at the PCI path is present and bound to the userspace driver.

@@ -14,7 +14,7 @@ use ashlar_runtime::{
     Backend, Device, DiskNames, DiskProbe, DiskStack, OpenDevice, OpenOptions, PciPath, ReactorEnv, Sysfs,
     spawn_blocking,
 };
-use ashlar_state::DiskIdentity;
+use ashlar_state::{DeviceClass, DiskIdentity};
 
 use super::Linux;
 use crate::paths;
@@ -28,7 +28,7 @@ impl PassthroughPaths {
     pub fn new(devices: &[ConfiguredDevice]) -> Self {
         let paths = devices.iter().filter_map(|device| match device {
             // A missing disk may appear later under the configured path.
-            ConfiguredDevice::Path { path, backend: ashlar_config::Backend::Auto } => {
+            ConfiguredDevice::Path { path, backend: ashlar_config::Backend::Auto, .. } => {
                 Some(paths::canonical(path).unwrap_or_else(|_| path.clone()))
             }
             _ => None,
@@ -118,6 +118,10 @@ impl DiskAccess for Linux {
         let path = PathBuf::from(path);
         // Unlike `run_blocking`, this gives up without a thread: the figures are not worth a delay.
         spawn_blocking(move || super::hardware::read(&path)).await.ok()?
+    }
+
+    async fn detect_class(&self, path: &str) -> DeviceClass {
+        with_path(path, super::hardware::detect_class).await
     }
 
     async fn is_controller_bound(&self, path: &str) -> bool {
@@ -231,7 +235,7 @@ mod tests {
         let at = |name: &str| directory.path().join(name);
         std::fs::write(at("disk"), b"").unwrap();
         std::os::unix::fs::symlink(at("disk"), at("link")).unwrap();
-        let device = |name, backend| ConfiguredDevice::Path { path: at(name), backend };
+        let device = |name, backend| ConfiguredDevice::Path { path: at(name), backend, class: None };
         let paths = PassthroughPaths::new(&[device("link", Auto), device("other", Block)]);
         assert_eq!(["disk", "link", "other"].map(|name| paths.contains(&at(name))), [true, true, false]);
     }

@@ -1,4 +1,4 @@
-//! Reads the model, the serial number and the condition of a disk.
+//! Reads the class, the model, the serial number and the condition of a disk.
 //!
 //! The kernel lets only root read SMART data, and a node runs without privileges. A timer of the package therefore runs
 //! `smartctl` (`deploy/debian/read-smart`), and leaves its reports in [`REPORTS`]. Sysfs has the model, the serial number and
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use ashlar_api::HardwareView;
 use ashlar_runtime::PciPath;
+use ashlar_state::DeviceClass;
 use serde_json::Value;
 
 /// The directory of the reports. Each is named after the kernel's sequence number of its disk, so that a new disk in the
@@ -23,6 +24,11 @@ const REPORT_BYTES_MAX: u64 = 1 << 20;
 const NAME_CHARS_MAX: usize = 64;
 /// The deepest stack of partitions and device-mapper targets that is followed.
 const LAYERS_MAX: usize = 8;
+
+/// Parts of the vendor and model names of virtual disks, in lower case. Such disks report that they rotate, whatever is
+/// below them.
+const VIRTUAL_NAMES: [&str; 9] =
+    ["qemu", "vmware", "vbox", "virtual", "msft", "google", "amazon", "bhyve", "xen"];
 
 /// The unit of Data Units Written, and the temperature's bit of Critical Warning (NVMe Base 2.0, 5.16.1.3).
 const NVME_DATA_UNIT_BYTES: u64 = 512_000;
@@ -38,9 +44,46 @@ pub(super) fn read(path: &Path) -> Option<HardwareView> {
     if let Ok(pci_path) = path.to_str()?.parse() {
         return of_controller(pci_path);
     }
+    Some(of_block_device(sysfs_directory(path)?, Path::new(REPORTS)))
+}
+
+/// Implements [`DiskAccess::detect_class`](ashlar_node::platform::DiskAccess::detect_class). Blocks.
+pub(super) fn detect_class(path: &Path) -> DeviceClass {
+    if path.to_str().is_some_and(|path| path.parse::<PciPath>().is_ok()) {
+        return DeviceClass::NVME;
+    }
+    sysfs_directory(path).map_or(DeviceClass::SSD, |directory| class_of(&directory, LAYERS_MAX))
+}
+
+/// Returns the directory in sysfs of the block device at `path`.
+fn sysfs_directory(path: &Path) -> Option<PathBuf> {
     let number = fs::metadata(path).ok().filter(|it| it.file_type().is_block_device())?.rdev();
-    let link = format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
-    Some(of_block_device(fs::canonicalize(link).ok()?, Path::new(REPORTS)))
+    fs::canonicalize(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)))
+        .ok()
+}
+
+/// Returns the class of the block device with the sysfs `directory`. A stack of devices has the class of its slowest disk.
+fn class_of(directory: &Path, layers_left: usize) -> DeviceClass {
+    let mut lower = entries(&directory.join("slaves"));
+    lower.extend(lower_layer(directory).filter(|_| lower.is_empty()));
+    let lower = lower.into_iter().filter(|_| layers_left > 0).filter_map(|link| fs::canonicalize(link).ok());
+    let classes: Vec<_> = lower.map(|it| class_of(&it, layers_left - 1)).collect();
+    if let Some(slowest) =
+        [DeviceClass::HDD, DeviceClass::SSD, DeviceClass::NVME].into_iter().find(|it| classes.contains(it))
+    {
+        return slowest;
+    }
+    let text =
+        |file: &str| fs::read_to_string(directory.join(file)).unwrap_or_default().trim().to_ascii_lowercase();
+    // Loop devices and the disks of virtio and Xen have no model.
+    let (model, vendor) = (text("device/model"), text("device/vendor"));
+    let is_virtual =
+        model.is_empty() || VIRTUAL_NAMES.iter().any(|it| model.contains(it) || vendor.contains(it));
+    match text("queue/rotational") == "1" && !is_virtual {
+        true => DeviceClass::HDD,
+        false if has_prefix(directory, "nvme") => DeviceClass::NVME,
+        false => DeviceClass::SSD,
+    }
 }
 
 fn of_controller(path: PciPath) -> Option<HardwareView> {
@@ -200,6 +243,40 @@ mod tests {
         {
             assert_eq!(of_report(&report), HardwareView::default(), "{report}");
         }
+    }
+
+    #[test]
+    fn only_a_physical_disk_that_rotates_is_a_hard_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |path: &str| root.path().join(path);
+        let write = |path: &str, text: &str| {
+            fs::create_dir_all(at(path).parent().unwrap()).unwrap();
+            fs::write(at(path), format!("{text}\n")).unwrap();
+        };
+        for (disk, rotational, vendor, model) in [
+            ("sda", "1", "ATA     ", "ST16000NM001G"),
+            ("sdb", "0", "ATA     ", "MZ7LH960"),
+            ("sdc", "1", "QEMU    ", "QEMU HARDDISK"),
+            ("sdd", "1", "VMware  ", "Virtual disk"),
+            ("vda", "1", "0x1af4", ""),
+            ("nvme0n1", "0", "", "Fast 3000"),
+        ] {
+            write(&format!("{disk}/queue/rotational"), rotational);
+            write(&format!("{disk}/device/vendor"), vendor);
+            write(&format!("{disk}/device/model"), model);
+        }
+        write("sda/sda1/partition", "1");
+        for (upper, lower) in [("dm-0", "nvme0n1"), ("md0", "nvme0n1"), ("md0", "sda/sda1"), ("loop", "loop")]
+        {
+            fs::create_dir_all(at(upper).join("slaves")).unwrap();
+            std::os::unix::fs::symlink(at(lower), at(upper).join("slaves").join(lower.replace('/', "-")))
+                .unwrap();
+        }
+        let disks = ["sda", "sda/sda1", "md0", "sdb", "sdc", "sdd", "vda", "loop", "nvme0n1", "dm-0"];
+        let classes = disks.map(|disk| class_of(&at(disk), LAYERS_MAX).to_string());
+        assert_eq!(classes, ["hdd", "hdd", "hdd", "ssd", "ssd", "ssd", "ssd", "ssd", "nvme", "nvme"]);
+        assert_eq!(detect_class(&at("sda/device/model")), DeviceClass::SSD, "a file");
+        assert_eq!(detect_class(Path::new("pci:0000:3b:00.0")), DeviceClass::NVME);
     }
 
     #[test]

@@ -272,6 +272,7 @@ pub fn busy_successors(test: &str, seed: u64) -> Measured {
                 id,
                 path,
                 size_bytes: None,
+                class: None,
                 force: false,
                 identity: DiskIdentity::default(),
                 secret_hash: None,

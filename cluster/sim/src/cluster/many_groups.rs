@@ -228,6 +228,8 @@ async fn create_idle_group(bed: &Testbed, machine: &Machine, owner: NodeId, numb
         erasure_code: None,
         min_replicas: None,
         failure_domain: Some(FailureDomain::Node),
+        class: None,
+        node_selector: None,
         lanes: Some(1),
         dedup: None,
         limits: QosLimits::default(),

@@ -15,6 +15,7 @@
 //! [`damage`] corrupts the disks in all runs with faults. [`locality`] has groups follow declared hosts.
 
 pub(crate) mod admin;
+pub mod classes;
 pub mod clones;
 pub mod damage;
 pub mod dedup;

@@ -13,7 +13,9 @@ use ashlar_env::Rng;
 use ashlar_env::timeout::within;
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, DiskFaults, DiskId, Rate, SimEnv};
-use ashlar_state::{Action, ApiErrorKind, DeviceState, DiskIdentity, Event, NewDevice, NodeReport, State};
+use ashlar_state::{
+    Action, ApiErrorKind, DeviceClass, DeviceState, DiskIdentity, Event, NewDevice, NodeReport, State,
+};
 use uuid::Uuid;
 
 use super::machine::Machine;
@@ -43,6 +45,8 @@ pub struct DiskAdmin {
     /// The behaviour of a disk without a fault.
     normal: DiskFaults,
     devices: BTreeMap<Uuid, DiskId>,
+    /// The device of class `hdd`, if there is or was one.
+    hard_disk: Option<Uuid>,
     /// The devices whose disks are gone, and that the control state still lists.
     lost: Vec<Uuid>,
     /// The disks of other nodes that were connected, but not added yet.
@@ -55,8 +59,20 @@ pub struct DiskAdmin {
 impl DiskAdmin {
     pub fn new(control: Control, operator: Rc<Operator>, normal: DiskFaults) -> Self {
         let (machine, env) = (Rc::clone(operator.machine()), operator.env.clone());
-        let (devices, lost, arrived, problem) = Default::default();
-        Self { control, operator, machine, env, normal, devices, lost, arrived, last_path: 0, problem }
+        let (devices, hard_disk, lost, arrived, problem) = Default::default();
+        Self {
+            control,
+            operator,
+            machine,
+            env,
+            normal,
+            devices,
+            hard_disk,
+            lost,
+            arrived,
+            last_path: 0,
+            problem,
+        }
     }
 
     pub fn operator(&self) -> &Rc<Operator> {
@@ -147,10 +163,15 @@ impl DiskAdmin {
         self.control.set_disk_faults(disk, faults);
         self.control.record_writes(disk);
         self.machine.bays.plug(&path, disk);
+        let lacks_hard_disk = self.hard_disk.is_none_or(|it| !self.devices.contains_key(&it));
+        if self.machine.plan.has_hard_disk && lacks_hard_disk && !self.devices.is_empty() {
+            self.hard_disk = Some(id);
+        }
         let new = NewDevice {
             id,
             path,
             size_bytes: None,
+            class: (self.hard_disk == Some(id)).then_some(DeviceClass::HDD),
             force: false,
             identity: DiskIdentity::default(),
             secret_hash: None,
@@ -158,6 +179,19 @@ impl DiskAdmin {
         };
         self.operator.create(Object::Device(id), Action::AddDevice(new)).await;
         self.devices.insert(id, disk);
+    }
+
+    /// Returns the actions by which the hard disk and another device exchange their classes. The caller must submit them.
+    pub fn swap_classes(&mut self) -> Vec<Action> {
+        let former = self.hard_disk.filter(|it| self.devices.contains_key(it));
+        let Some((former, new)) = former.zip(self.devices.keys().copied().find(|it| Some(*it) != former))
+        else {
+            return Vec::new();
+        };
+        self.hard_disk = Some(new);
+        [(new, DeviceClass::HDD), (former, DeviceClass::SSD)]
+            .map(|(device, class)| Action::SetDeviceClass { device, class })
+            .into()
     }
 
     /// Hot-removes disks for a while. They may return at other paths. A group without a replica elsewhere

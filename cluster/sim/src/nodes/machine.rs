@@ -284,7 +284,11 @@ impl Machine {
             Config { repair: self.plan.repair, placement: self.plan.placement, ..Config::default() };
         config.vhost.directory = self.plan.vhost_directory.map(str::to_owned);
         if self.lists_disks.get() {
-            let entry = |disk| Device::Path { path: self.bays.path_of(disk).into(), backend: Backend::Block };
+            let entry = |disk| Device::Path {
+                path: self.bays.path_of(disk).into(),
+                backend: Backend::Block,
+                class: None,
+            };
             config.devices = self.bays.disks().into_iter().map(entry).collect();
         }
         let mut lanes = self.plan.lanes;

@@ -111,6 +111,8 @@ pub struct NodePlan {
     /// The value of `vhost.directory`.
     pub vhost_directory: Option<&'static str>,
     pub devices: u8,
+    /// Whether one of its devices is a hard disk, unless that would be the only one.
+    pub has_hard_disk: bool,
     pub disk: DiskGeometry,
     pub lanes: LaneConfig,
     pub flow: FlowLimits,
@@ -227,6 +229,7 @@ impl NodePlan {
             placement: Placement::default(),
             vhost_directory: None,
             devices: 1,
+            has_hard_disk: false,
             disk,
             lanes,
             flow: FlowLimits::default(),

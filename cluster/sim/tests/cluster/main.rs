@@ -3,6 +3,7 @@
 //! `ASHLAR_FIRST_SEED` and `ASHLAR_SEEDS` select the seeds. Without them, each of a scenario's coverage marks must be
 //! reached. `ASHLAR_LOG=info` prints the faults and the nodes' logs.
 
+mod classes;
 mod clones;
 mod cluster;
 mod damage;

@@ -97,7 +97,8 @@ impl Catalog {
                     Some((action, None))
                 }
                 (Some((name, store)), Some(model)) => {
-                    Some((strengthen(name, store, model, participants())?, None))
+                    let stronger = strengthen(name, store, model, participants());
+                    Some((stronger.or_else(|| follow_devices(name, store, participants()))?, None))
                 }
                 _ => None,
             }
@@ -127,6 +128,8 @@ impl Catalog {
             min_replicas: Some(model.policy.min_replicas)
                 .filter(|min| *min > 1 || model.policy.replicas != 2),
             failure_domain: Some(model.failure_domain.clone()),
+            class: Some(model.class),
+            node_selector: model.node_selector.clone(),
             // One writer looks up and counts all blocks of the domain.
             lanes: Some(1),
             dedup: Some(DedupRole::Store(domain.clone())),
@@ -243,6 +246,22 @@ fn strengthen<'a>(
         // The default is at least as strict as a minimum of 1.
         min_replicas: Some(min_replicas).filter(|min| *min > 1),
         failure_domain: widens.then(|| model.failure_domain.clone()),
+    })
+}
+
+/// Returns the change that gives the block store `name` the class and the node selector of its `participants`, if they agree on
+/// other ones. While they disagree, the block store stays where it is.
+fn follow_devices<'a>(
+    name: &Name,
+    store: &Group,
+    mut participants: impl Iterator<Item = &'a Group>,
+) -> Option<Action> {
+    let first = participants.next().filter(|it| it.filter() != store.filter())?;
+    participants.all(|other| other.filter() == first.filter()).then(|| Action::SetGroupDevices {
+        group: name.clone(),
+        class: Some(first.class),
+        node_selector: first.node_selector.clone(),
+        any_node: true,
     })
 }
 

@@ -102,6 +102,8 @@ impl Catalog {
             owner: node,
             epoch: FIRST_EPOCH,
             failure_domain: FailureDomain::Device,
+            class: first.class.unwrap_or(crate::DeviceClass::FLASH),
+            node_selector: first.node_selector.clone(),
             layout: crate::Layout::default(),
             shard_layout: Default::default(),
 

@@ -10,8 +10,8 @@ use crate::model::cluster::project::record_bytes;
 use crate::model::layout::usage::saturate;
 use crate::model::storage::device::disk_key;
 use crate::{
-    Backing, DedupRole, Group, GroupId, Map, Name, NodeId, ProjectName, ProjectUsage, StoreKind, Volume,
-    VolumeId, VolumeName,
+    Backing, DedupRole, DeviceClass, Group, GroupId, Map, Name, NodeId, ProjectName, ProjectUsage, StoreKind,
+    Volume, VolumeId, VolumeName,
 };
 
 /// Totals over the volumes and groups that a node owns.
@@ -78,11 +78,20 @@ pub(super) struct Index {
     pub stored_group_ids: MultiMap<NodeId, GroupId>,
     /// The provisioned size of the replicas on each node, in bytes.
     pub stored_bytes: Map<NodeId, u128>,
+    /// The same size by the class of the groups.
+    pub class_bytes: Map<(NodeId, DeviceClass), u128>,
+    /// The number of stored groups of each node, by their class.
+    pub class_groups: Map<(NodeId, DeviceClass), usize>,
+    /// The number of groups with lanes of each class.
+    pub classes: Map<DeviceClass, usize>,
+    /// The groups that have a misplaced store.
+    pub misplaced_groups: Set<Name>,
     /// The size of the active devices of each node, in bytes. A copy of [`Devices::capacities`].
     pub device_bytes: Map<NodeId, u128>,
     /// The nodes with an active device, by [`Index::provisioned_share`] and by their number of stored groups.
     pub ranked_nodes: Set<(u128, usize, NodeId)>,
-    pub loads: Map<NodeId, Load>,
+    /// By the class of the stores.
+    pub loads: Map<(NodeId, DeviceClass), Load>,
     /// The size of the thick volumes of each group, in bytes.
     pub thick_bytes: Map<GroupId, u128>,
     /// The groups whose replicas or shards are moving.
@@ -144,6 +153,7 @@ impl Index {
         let bytes = size_bytes / u128::from(group.stores_needed_for_reads(kind));
         for node in group.layout_of(kind).copyset_nodes(0) {
             self.rerank(node, |it| it.stored_bytes.update(node, |total| count(total, bytes, present)));
+            self.class_bytes.update((node, group.class), |total| count(total, bytes, present));
         }
         let had_any = self.log_volume_counts.contains_key(&group.id);
         self.log_volume_counts.update(group.id, |total| count(total, 1, present));
@@ -223,6 +233,17 @@ impl Index {
         for node in group.nodes() {
             self.rerank(node, |it| it.stored_groups.set(node, name.clone(), present));
             self.stored_group_ids.set(node, group.id, present);
+            self.class_groups.update((node, group.class), |total| count(total, 1, present));
+        }
+        for store in group.layouts().into_iter().flat_map(|layout| &layout.stores) {
+            self.loads
+                .update((store.node, group.class_of(store)), |load| count(&mut load.stores, 1, present));
+        }
+        if group.has_lanes() {
+            self.classes.update(group.class, |total| count(total, 1, present));
+        }
+        if group.misplaced_stores().next().is_some() {
+            self.misplaced_groups.set(name.clone(), present);
         }
         match &group.dedup {
             Some(DedupRole::Participant(domain)) => {
@@ -260,12 +281,15 @@ impl Index {
         self.usage.update(group.owner, |total| count(&mut total.snapshots, group.snapshots.len(), present));
     }
 
+    /// Returns the size of the thick volumes of `group`, in bytes.
+    pub fn thick_bytes_of(&self, group: &Group) -> u64 {
+        saturate(self.thick_bytes.get(&group.id).copied().unwrap_or(0))
+    }
+
     /// Returns the space that one replica of `group` needs, or one shard of each of its stripes, in bytes.
     pub fn part_bytes(&self, group: &Group, kind: StoreKind) -> u64 {
         match kind {
-            StoreKind::Replicas => {
-                group.usage.bytes.max(saturate(self.thick_bytes.get(&group.id).copied().unwrap_or(0)))
-            }
+            StoreKind::Replicas => group.usage.bytes.max(self.thick_bytes_of(group)),
             StoreKind::Shards => group.usage.shard_bytes,
         }
     }
@@ -276,20 +300,23 @@ impl Index {
             for position in 0..layout.copysets.len() {
                 let bytes = u128::from(group.copyset_bytes(kind, total_bytes, position));
                 for node in layout.copyset_nodes(position).filter(|_| bytes > 0) {
-                    self.loads.update(node, |load| count(&mut load.bytes, bytes, present));
+                    self.loads
+                        .update((node, group.class_on(node)), |load| count(&mut load.bytes, bytes, present));
                 }
             }
             for (node, bytes) in
                 layout.moves.iter().filter_map(|it| Some((layout.store(it.from)?.node, it.bytes)))
             {
-                self.loads.update(node, |load| count(&mut load.draining_bytes, bytes.into(), present));
+                self.loads.update((node, group.class_on(node)), |load| {
+                    count(&mut load.draining_bytes, bytes.into(), present)
+                });
             }
         }
     }
 
-    /// Returns the provisioned size of the replicas on `node` plus `added_bytes`, in units of 2^-32 of its devices.
-    pub fn provisioned_share(&self, node: NodeId, added_bytes: u128) -> u128 {
-        let bytes = self.stored_bytes.get(&node).unwrap_or(&0) + added_bytes;
+    /// Returns the provisioned size of the replicas on `node`, in units of 2^-32 of its devices.
+    fn provisioned_share(&self, node: NodeId) -> u128 {
+        let bytes = self.stored_bytes.get(&node).unwrap_or(&0);
         (bytes << 32) / self.device_bytes.get(&node).unwrap_or(&1)
     }
 
@@ -304,7 +331,7 @@ impl Index {
     fn rerank(&mut self, node: NodeId, change: impl FnOnce(&mut Self)) {
         let set = |index: &mut Self, present| {
             if index.device_bytes.contains_key(&node) {
-                let rank = (index.provisioned_share(node, 0), index.stored_groups.count(&node), node);
+                let rank = (index.provisioned_share(node), index.stored_groups.count(&node), node);
                 index.ranked_nodes.set(rank, present);
             }
         };
@@ -326,6 +353,7 @@ pub(crate) fn state_bytes(group: &Group) -> usize {
     usize::from(group.policy.lanes) * record_bytes::LANE
         + store_bytes
         + group.labels.text_bytes()
+        + group.node_selector.as_ref().map_or(0, |selector| selector.to_string().len())
         + group.snapshots.len() * record_bytes::SNAPSHOT
         + snapshot_volumes * record_bytes::SNAPSHOT_VOLUME
 }
@@ -336,9 +364,10 @@ fn provisioned_bytes(volume: &Volume, group: &Group) -> u128 {
     if group.is_block_store() || volume.is_base() { 0 } else { volume.size_bytes.into() }
 }
 
-/// The estimated live data on a node; see [`NodeLoad`](crate::NodeLoad).
+/// The estimated live data on a node, in the stores of one class; see [`NodeLoad`](crate::NodeLoad).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Load {
     pub bytes: u128,
     pub draining_bytes: u128,
+    pub stores: usize,
 }

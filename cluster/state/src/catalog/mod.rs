@@ -106,7 +106,7 @@ impl Catalog {
         group
     }
 
-    /// Changes a group. Other entries depend on its id, number, nodes and policy, so these must stay.
+    /// Changes a group. Other entries depend on its id, number, stores, class and policy, so these must stay.
     pub(crate) fn update_group(&mut self, name: &Name, change: impl FnOnce(&mut Group)) {
         let group = self.groups.get_mut(name).expect("the group exists");
         self.index.group_details(name, group, false);
@@ -156,6 +156,7 @@ impl Catalog {
             | Action::RenameGroup { group, .. }
             | Action::ReplaceStore { group, .. }
             | Action::SetGroupLabels { group, .. }
+            | Action::SetGroupDevices { group, .. }
             | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
             Action::Report(NodeReport::LoseVolume { volume, .. })
             | Action::ReopenVolume { volume }

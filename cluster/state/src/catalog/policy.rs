@@ -24,6 +24,7 @@ impl Catalog {
     ) -> Result<(), Reason> {
         self.check_erasure_code(membership, devices, node, &new.name.group(), new)?;
         self.check_replicas(devices, node, new)?;
+        self.check_filter(new)?;
         self.check_lanes(new)?;
         self.check_dedup_role(new)?;
         self.check_encryption(membership, master_keys, node, new)?;
@@ -117,6 +118,24 @@ impl Catalog {
         }
         match new.replicas.filter(|_| self.needs_devices(&name)) {
             Some(replicas) => devices.check_replica_count(replicas, node),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the existing group of a new volume has the requested class and node selector.
+    fn check_filter(&self, new: &NewVolume) -> Result<(), Reason> {
+        if !new.backing.is_log() && (new.class.is_some() || new.node_selector.is_some()) {
+            let cause = "only log-structured volumes have a device class and a node selector";
+            return Err(Reason::new(ApiErrorKind::Invalid, cause).hint("omit --class and --node-selector"));
+        }
+        let name = new.name.group();
+        let differs = |group: &&Group| {
+            new.class.is_some_and(|class| class != group.class)
+                || (new.node_selector.is_some() && new.node_selector != group.node_selector)
+        };
+        match self.groups.get(&name).filter(differs) {
+            Some(group) => Err(Reason::new(ApiErrorKind::Conflict, format!("group {name} is for {}", group.filter()))
+                .hint("omit --class and --node-selector, or choose another group; `ashlar group set` changes a group")),
             None => Ok(()),
         }
     }

@@ -62,6 +62,11 @@ impl Catalog {
         self.index.moving_groups.iter().map(|name| (name, &self.groups[name]))
     }
 
+    /// Returns the groups that have a [misplaced](crate::Store::misplaced) store, ordered by name.
+    pub fn misplaced_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
+        self.index.misplaced_groups.iter().map(|name| (name, &self.groups[name]))
+    }
+
     /// Returns the layouts that have more than `bytes` of data per copyset, the one with the most first.
     pub(crate) fn layouts_denser_than(&self, bytes: u64) -> impl Iterator<Item = (GroupId, StoreKind)> {
         let denser = self.index.by_density.iter().take_while(move |(density, ..)| density.0 > bytes);
@@ -150,6 +155,7 @@ impl Catalog {
                     format!("node {} has no device for log-structured volumes", record.name),
                 ));
             }
+            devices.check_suits(record, group.filter())?;
             if group.failure_domain.of(record).is_none() {
                 return Err(conflict(format!("node {} has no label {}", record.name, group.failure_domain)));
             }

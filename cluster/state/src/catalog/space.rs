@@ -2,7 +2,9 @@
 
 use super::Catalog;
 use super::index::Load;
-use crate::{Group, Name, NodeId, ProjectName, ProjectUsage, StoreKind, StoreMove, StoreRole, UsageReport};
+use crate::{
+    DeviceClass, Group, Name, NodeId, ProjectName, ProjectUsage, StoreKind, StoreMove, StoreRole, UsageReport,
+};
 
 impl Catalog {
     /// Returns the totals of the groups of `project`, which need not exist.
@@ -18,6 +20,11 @@ impl Catalog {
     /// Returns true if `group` has a thick volume.
     pub(crate) fn has_thick_volume(&self, group: &Group) -> bool {
         self.index.thick_bytes.contains_key(&group.id)
+    }
+
+    /// Returns the size of the thick volumes of `group`, in bytes.
+    pub(crate) fn thick_bytes(&self, group: &Group) -> u64 {
+        self.index.thick_bytes_of(group)
     }
 
     /// Returns the space that one replica of `group` needs, or one shard of each of its stripes, in bytes.
@@ -55,17 +62,32 @@ impl Catalog {
         reported_bytes.min(stored_bytes.saturating_sub(needed_bytes))
     }
 
-    /// Returns the estimated live data on `node`.
-    pub(crate) fn stored_load(&self, node: NodeId) -> Load {
-        self.index.loads.get(&node).copied().unwrap_or_default()
+    /// Returns the estimated live data on `node`, by the class of its stores.
+    pub(crate) fn stored_loads(&self, node: NodeId) -> impl Iterator<Item = (DeviceClass, &Load)> {
+        self.index.loads.of_node(node)
     }
 
-    /// Returns the provisioned size of the replicas on `node` plus `added_bytes`, in units of 2^-32 of its devices.
-    pub(crate) fn provisioned_share(&self, node: NodeId, added_bytes: u128) -> u128 {
-        self.index.provisioned_share(node, added_bytes)
+    /// Returns the classes of the stores on `node`.
+    pub fn store_classes(&self, node: NodeId) -> impl Iterator<Item = DeviceClass> {
+        self.stored_loads(node).map(|(class, _)| class)
     }
 
-    /// Returns the nodes with an active device in ascending order of their [`Self::provisioned_share`] and their number
+    /// Returns the provisioned size of the replicas on `node`, in bytes by the class of their groups.
+    pub(crate) fn provisioned_on(&self, node: NodeId) -> impl Iterator<Item = (DeviceClass, u128)> {
+        self.index.class_bytes.of_node(node).map(|(class, bytes)| (class, *bytes))
+    }
+
+    /// Returns the classes of the groups with lanes, ordered by name.
+    pub fn group_classes(&self) -> impl Iterator<Item = DeviceClass> {
+        self.index.classes.keys().copied()
+    }
+
+    /// Returns the number of groups of exactly this `class` that have a replica or shards on `node`.
+    pub(crate) fn class_group_count(&self, node: NodeId, class: DeviceClass) -> usize {
+        self.index.class_groups.get(&(node, class)).copied().unwrap_or(0)
+    }
+
+    /// Returns the nodes with an active device in ascending order of the provisioned share of all their devices and their number
     /// of stored groups, each after these two values.
     pub(crate) fn ranked_nodes(&self) -> impl Iterator<Item = &(u128, usize, NodeId)> {
         self.index.ranked_nodes.iter()

@@ -286,6 +286,7 @@ impl State {
             Action::DrainDevice { device } => self.drain_device(*device, time_ms),
             Action::LocateDisk { disk, path, identity } => self.locate_disk(*disk, path, identity.as_ref()),
             Action::RemoveDevice { device, force } => self.remove_device(*device, *force),
+            Action::SetDeviceClass { device, class } => self.set_device_class(*device, *class),
             Action::ReopenDevice { device, clear_failure } => {
                 self.change_devices(|it| it.reopen(*device, *clear_failure))
             }
@@ -347,6 +348,9 @@ impl State {
                 *min_replicas,
                 failure_domain.as_ref(),
             ),
+            Action::SetGroupDevices { group, class, node_selector, any_node } => {
+                self.set_group_devices(group, *class, node_selector.as_ref(), *any_node)
+            }
             Action::MoveGroup { group, to } => self.move_group(group, *to),
             Action::PinGroup { group, node } => match *node {
                 Some(to) if !self.master_keys.can_open(to, self.catalog.find_group(group)?) => {
@@ -442,7 +446,9 @@ impl State {
             }
             NodeReport::RebuildReplicas => self.operations.start_rebuild(self.local_node(), time_ms),
             NodeReport::RenameNode { name } => self.rename_node(name),
-            NodeReport::ReportUsage { capacity_bytes, groups } => self.report_usage(*capacity_bytes, groups),
+            NodeReport::ReportUsage { capacity_bytes, groups } => {
+                self.report_usage(capacity_bytes.as_ref(), groups)
+            }
             NodeReport::SetPortals { listen } => self.exports.set_portals(self.local_node(), listen),
             NodeReport::SetReservation { volume, generation, blob } => {
                 self.catalog.set_reservation(*volume, *generation, blob)
@@ -476,7 +482,9 @@ impl State {
     fn advance_revision(&mut self, events: &[Event]) {
         for event in events {
             let is_revision = match event {
-                Event::DeviceAdded { .. } | Event::SnapshotDeleted { .. } => true,
+                Event::DeviceAdded { .. }
+                | Event::DeviceClassChanged { .. }
+                | Event::SnapshotDeleted { .. } => true,
                 Event::VolumeDeleted { volume, .. } => volume.backing.is_log(),
                 _ => false,
             };

@@ -106,6 +106,7 @@ impl<'a> Audit<'a> {
             }
             Action::DrainDevice { device }
             | Action::RemoveDevice { device, .. }
+            | Action::SetDeviceClass { device, .. }
             | Action::ReopenDevice { device, .. } => match state.devices().all().get(device) {
                 Some(it) => format!("{text} ({} on node {})", it.path, state.membership().node_name(it.node)),
                 None => text,

@@ -146,6 +146,11 @@ impl State {
         self.history.revise();
         let names: Vec<_> = groups.iter().map(|id| found_name(*id)).collect();
         let mut events = self.doubt_groups(names.clone(), time_ms);
+        // The devices may have had other classes when a group was described.
+        let equipped: BTreeSet<_> =
+            self.devices.storage_nodes(&self.membership).map(|node| node.node_id).collect();
+        let successor = |node, _| equipped.contains(&node).then_some(crate::DeviceClass::ANY);
+        events.extend(self.mark_groups(names.clone(), successor));
         for name in &names {
             let group = self.catalog.groups()[name].clone();
             let has_lost_data = |node: &NodeId| {

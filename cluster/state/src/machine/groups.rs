@@ -16,12 +16,13 @@ impl State {
     /// Creates the group of the log-structured volume `first`, without volumes, so that its nodes are committed before
     /// they store anything. The caller must add the volume, or queue the intent that does.
     pub(super) fn create_group(&mut self, first: &NewVolume, plan: Plan) -> Event {
-        let Plan { failure_domain, policy, replica_nodes, shard_nodes, is_lazy } = plan;
+        let Plan { failure_domain, class, policy, replica_nodes, shard_nodes, is_lazy } = plan;
         let group = Group {
             // Reports about a group that does not exist have the first epoch.
             epoch: FIRST_EPOCH + 1,
             owner: replica_nodes[0],
             failure_domain,
+            class,
             layout: Layout::on_nodes(&replica_nodes),
             shard_layout: Layout::on_nodes(&shard_nodes),
             unwritten_lanes: (0..policy.lanes).filter(|_| is_lazy).collect(),
@@ -212,7 +213,7 @@ impl State {
 
     /// Gives the group `name` the layouts and the policy of `after`. Its owner follows that change while it serves the group, and
     /// its pending requests stay.
-    fn commit_layout(&mut self, name: &Name, after: Group) -> Vec<Event> {
+    pub(super) fn commit_layout(&mut self, name: &Name, after: Group) -> Vec<Event> {
         let before = &self.catalog.groups()[name];
         assert_eq!(before.owner, after.owner, "group {name} changes its owner within an epoch");
         let (id, mut events) = (after.id, self.order_deletions(&before.clone(), &after));

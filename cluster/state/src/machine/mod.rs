@@ -5,6 +5,7 @@
 
 pub(crate) mod apply;
 mod audit;
+mod classes;
 pub(crate) mod failover;
 mod found_groups;
 mod groups;

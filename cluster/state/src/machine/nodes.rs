@@ -3,10 +3,11 @@
 //! The consensus layer decides on the creation of a cluster and on removals, so these are not actions.
 
 use super::State;
+use crate::membership::Capacities;
 use crate::model::event::Outcome;
 use crate::{
-    ApiErrorKind, Cluster, Event, JoinError, Name, NewNode, Node, NodeChange, NodeId, NodeProfile, NodeRole,
-    Reason, RotationAction, SecretHash, Severity, USAGE_REPORTS_MAX, UsageReport,
+    ApiErrorKind, CLASSES_MAX, Cluster, Event, JoinError, Name, NewNode, Node, NodeChange, NodeId,
+    NodeProfile, NodeRole, Reason, RotationAction, SecretHash, Severity, USAGE_REPORTS_MAX, UsageReport,
 };
 
 impl State {
@@ -140,11 +141,16 @@ impl State {
                  `ashlar device remove PATH --node {name}`"
             )));
         }
-        if node.profile.labels != self.membership.nodes()[&id].profile.labels {
+        let is_relabelled = node.profile.labels != self.membership.nodes()[&id].profile.labels;
+        if is_relabelled {
             self.catalog.check_labels(&self.membership, &node)?;
         }
         self.membership.store_node(node)?;
-        Ok(vec![Event::NodeChanged { node: id }])
+        let mut events = vec![Event::NodeChanged { node: id }];
+        if is_relabelled {
+            events.extend(self.follow_labels(id));
+        }
+        Ok(events)
     }
 
     /// Records that `node` has left the cluster for good, and ends everything that waits for it.
@@ -210,13 +216,18 @@ impl State {
     }
 
     /// Records the capacity of the local node and the usage of its groups. Ignores outdated entries.
-    pub(super) fn report_usage(&mut self, capacity_bytes: Option<u64>, reports: &[UsageReport]) -> Outcome {
-        if reports.len() > USAGE_REPORTS_MAX {
-            let cause = format!("a report has at most {USAGE_REPORTS_MAX} groups");
+    pub(super) fn report_usage(
+        &mut self,
+        capacity_bytes: Option<&Capacities>,
+        reports: &[UsageReport],
+    ) -> Outcome {
+        if reports.len() > USAGE_REPORTS_MAX || capacity_bytes.is_some_and(|it| it.len() > CLASSES_MAX) {
+            let cause = format!("a report has at most {USAGE_REPORTS_MAX} groups and {CLASSES_MAX} classes");
             return Err(Reason::new(ApiErrorKind::Limit, cause));
         }
         let node = self.local_node();
-        let mut changed = capacity_bytes.is_some_and(|bytes| self.membership.set_capacity(node, bytes));
+        let mut changed =
+            capacity_bytes.is_some_and(|bytes| self.membership.set_capacity(node, bytes.clone()));
         for report in reports {
             let Some(group) = self.catalog.record_usage(node, report) else { continue };
             group.lanes().for_each(|lane| self.lanes.retain_stale(lane, group.usage.incomplete));
@@ -232,6 +243,7 @@ impl State {
             matches!(
                 event,
                 Event::DeviceAdded { .. }
+                    | Event::DeviceClassChanged { .. }
                     | Event::DeviceReopened { .. }
                     | Event::GroupPolicyChanged { .. }
                     | Event::NodeChanged { .. }

@@ -235,7 +235,7 @@ impl State {
         match &operation.kind {
             OperationKind::DrainDevice { device, .. } => {
                 events.extend(self.devices.finish_drain(*device, failure.is_some()));
-                self.rerank(node);
+                events.extend(self.follow_active_devices(node));
             }
             OperationKind::FlattenVolume { id, .. } if failure.is_some() => {
                 self.catalog.set_flattening_stopped(*id, true)

@@ -20,8 +20,8 @@ use crate::projects::Tenancy;
 use crate::tokens::Tokens;
 use crate::tombstones::Tombstones;
 use crate::{
-    Action, Device, FailureDomain, Group, GroupId, KeyId, Name, NewVolume, Node, NodeId, NodeRole, Reason,
-    Target, Usage, Volume, VolumeId,
+    Action, Device, DeviceClass, DeviceFilter, FailureDomain, Group, GroupId, KeyId, Name, NewVolume, Node,
+    NodeId, NodeRole, Reason, Target, Usage, Volume, VolumeId,
 };
 
 impl State {
@@ -300,21 +300,22 @@ impl State {
         repository.schedules_of(&self.catalog, &self.imports, group)
     }
 
-    /// Returns true if `group` may follow its hosts to `node`: a member with storage and a failure domain of the
-    /// group. The node need not be in service.
+    /// Returns true if `group` may follow its hosts to `node`: a member that suits the group and is in one of its failure
+    /// domains. The node need not be in service.
     pub fn may_follow(&self, group: &Group, node: NodeId) -> bool {
         self.membership
             .nodes()
             .get(&node)
             .is_some_and(|it| !it.removed && group.failure_domain.of(it).is_some())
             && group.admits(node)
-            && self.placer().node_load(node).capacity_bytes > 0
+            && self.placer().suits(node, group.filter())
+            && self.placer().class_load(node, group.class).capacity_bytes > 0
     }
 
-    /// Returns the replica count of a new group with the default policy, and the number that its writes need.
-    pub fn default_replica_counts(&self) -> (u8, u8) {
+    /// Returns the replica count of a new group of `class` with the default policy, and the number that its writes need.
+    pub fn default_replica_counts(&self, class: DeviceClass) -> (u8, u8) {
         let domain = FailureDomain::Node;
-        let replicas = self.placer().default_replicas(&domain);
+        let replicas = self.placer().default_replicas(&domain, DeviceFilter::of_class(class));
         (replicas, crate::model::storage::group::default_min_replicas(&domain, replicas))
     }
 }

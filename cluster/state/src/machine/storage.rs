@@ -10,11 +10,10 @@ use crate::model::event::Outcome;
 use crate::model::storage::dedup::redundancy;
 use crate::model::storage::location::Location;
 use crate::model::storage::volume::check_backing;
-use crate::placer::new_group::Plan;
 use crate::{
-    Action, ApiErrorKind, Backing, DedupRole, Device, DeviceState, DiskIdentity, Event, Name, NewClone,
-    NewDevice, NewVolume, NodeId, OperationKind, Origin, Reason, SnapshotName, SnapshotVolumeName, Volume,
-    VolumeId, VolumeName,
+    Action, ApiErrorKind, Backing, DedupRole, Device, DeviceClass, DeviceState, DiskIdentity, Event, Name,
+    NewClone, NewDevice, NewVolume, NodeId, OperationKind, Origin, Reason, SnapshotName, SnapshotVolumeName,
+    Volume, VolumeId, VolumeName,
 };
 use crate::{ErrorCode, Policy};
 
@@ -36,9 +35,9 @@ impl State {
             )
             .hint("a disk cannot be both a device and a pass-through volume; choose another disk"));
         }
-        let added = self.devices.add(self.local_node(), new, size_bytes, time_ms);
-        self.rerank(self.local_node());
-        Ok(vec![added])
+        let mut events = vec![self.devices.add(self.local_node(), new, size_bytes, time_ms)];
+        events.extend(self.follow_active_devices(self.local_node()));
+        Ok(events)
     }
 
     /// Gives a device of another node to the local one. The disk may have chunks of every store of its former
@@ -51,8 +50,12 @@ impl State {
                 .hint("first cancel that; `ashlar operation list` shows it"));
         }
         self.rerank(from);
-        let moved =
-            NewDevice { size_bytes: Some(device.size_bytes), secret_hash: device.secret_hash, ..new.clone() };
+        let moved = NewDevice {
+            size_bytes: Some(device.size_bytes),
+            class: new.class.or(Some(device.class)),
+            secret_hash: device.secret_hash,
+            ..new.clone()
+        };
         let mut events = self.add_device(&moved, time_ms)?;
         events.push(Event::DeviceMoved { device: new.id, from });
         let is_last = !self.devices.of_node(from).any(Device::is_open);
@@ -102,6 +105,19 @@ impl State {
                 Reason::new(ApiErrorKind::InUse, cause).hint(hint)
             });
         }
+        let is_last = |class: &DeviceClass| {
+            class.includes(device.class)
+                && !self.devices.active(device.node).any(|it| it.id != id && class.includes(it.class))
+        };
+        if let Some(class) = self.catalog.store_classes(device.node).find(is_last) {
+            let (node, own) = (self.membership.node_name(device.node), device.class);
+            let cause =
+                format!("node {node} stores groups of class {class}, and has no other device of that class");
+            return Err(Reason::new(ApiErrorKind::InUse, cause).hint(format!(
+                "first add one with `ashlar device add PATH --class {own} --node {node}`; or have the groups move to other nodes \
+                 with `ashlar device set {path} --class retired --node {node}`, and wait until they have"
+            )));
+        }
         let kind = OperationKind::DrainDevice { device: id, path };
         let operation = self.start_operation(kind, time_ms);
         self.devices.start_drain(id);
@@ -148,8 +164,8 @@ impl State {
 
     /// Runs a `rule` that may change the devices of the local node.
     pub(super) fn change_devices(&mut self, rule: impl FnOnce(&mut Devices) -> Outcome) -> Outcome {
-        let events = rule(&mut self.devices)?;
-        self.rerank(self.local_node());
+        let mut events = rule(&mut self.devices)?;
+        events.extend(self.follow_active_devices(self.local_node()));
         Ok(events)
     }
 
@@ -211,7 +227,7 @@ impl State {
             true => events.extend(self.catalog.set_labels(&name, labels)),
             // Only a command that is applied at once gets here. An intent creates the group when it is queued.
             false if new.backing.is_log() => {
-                events.push(self.create_group(new, Plan::on_devices(new, node, &self.devices)?))
+                events.push(self.create_group(new, self.placer().plan_on_devices(new, node)?))
             }
             false => {
                 let group = self.catalog.new_group(&self.tombstones, node, new, Policy::default());

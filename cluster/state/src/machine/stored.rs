@@ -61,7 +61,7 @@ pub(super) struct StoredState {
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     reassignments: Map<NodeId, GroupId>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
-    capacities: Map<NodeId, u64>,
+    capacities: Map<NodeId, crate::membership::Capacities>,
     assignment_version: u64,
     #[serde(default, skip_serializing_if = "Imports::is_unused")]
     imports: Imports,

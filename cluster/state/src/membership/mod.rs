@@ -31,8 +31,8 @@ pub struct Membership {
     incarnations: Map<NodeId, u64>,
     /// See [`Self::reassignments`].
     reassignments: Map<NodeId, GroupId>,
-    /// The live data that the working devices of each node can hold, in bytes, if the node has reported it.
-    capacities: Map<NodeId, u64>,
+    /// The live data that the working devices of each node can hold, in bytes by their class, if the node has reported it.
+    capacities: Map<NodeId, Capacities>,
     join_tokens: Map<SecretHash, JoinToken>,
     /// Derived from `nodes`.
     abandoned_nodes: Set<NodeId>,
@@ -40,6 +40,9 @@ pub struct Membership {
 
 /// The lowest id of a node that has yet to join the new quorum. No quorum assigns ids this high.
 pub(crate) const FORMER_ID_MIN: u64 = 1 << 48;
+
+/// The live data that the working devices of one node can hold, in bytes by their class.
+pub(crate) type Capacities = BTreeMap<crate::DeviceClass, u64>;
 
 impl Default for Membership {
     fn default() -> Self {
@@ -56,7 +59,7 @@ impl Membership {
         nodes: Map<NodeId, Node>,
         incarnations: Map<NodeId, u64>,
         reassignments: Map<NodeId, GroupId>,
-        capacities: Map<NodeId, u64>,
+        capacities: Map<NodeId, Capacities>,
         join_tokens: Map<SecretHash, JoinToken>,
     ) -> Self {
         let mut abandoned_nodes = Set::default();
@@ -192,18 +195,18 @@ impl Membership {
     }
 
     /// Returns the capacity of each node that has reported one, in bytes.
-    pub(crate) fn capacities(&self) -> &Map<NodeId, u64> {
+    pub(crate) fn capacities(&self) -> &Map<NodeId, Capacities> {
         &self.capacities
     }
 
-    /// Returns the capacity that `node` last reported, in bytes.
-    pub fn reported_capacity(&self, node: NodeId) -> Option<u64> {
-        self.capacities.get(&node).copied()
+    /// Returns the capacity that `node` last reported, in bytes by class.
+    pub fn reported_capacity(&self, node: NodeId) -> Option<&Capacities> {
+        self.capacities.get(&node)
     }
 
     /// Records the capacity that `node` reports. Returns false if it is unchanged.
-    pub(crate) fn set_capacity(&mut self, node: NodeId, bytes: u64) -> bool {
-        let differs = self.reported_capacity(node) != Some(bytes);
+    pub(crate) fn set_capacity(&mut self, node: NodeId, bytes: Capacities) -> bool {
+        let differs = self.reported_capacity(node) != Some(&bytes);
         if differs {
             self.capacities.insert(node, bytes);
         }

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::{
-    AnaState, Backing, Chap, ChapSecret, ChapUser, Cluster, Compression, DataKey, DedupRole, DiskIdentity,
-    ErasureCode, FailureDomain, ImportAction, Iqn, Labels, LogAction, MoveCause, Name, NewNode, NewToken,
-    NodeChange, NodeId, NodeReport, Nqn, QosChange, QosLimits, ScheduleAction, Secret, SecretHash,
-    SnapshotName, SnapshotVolumeName, TargetPrefix, VolumeId, VolumeName,
+    AnaState, Backing, Chap, ChapSecret, ChapUser, Cluster, Compression, DataKey, DedupRole, DeviceClass,
+    DiskIdentity, ErasureCode, FailureDomain, ImportAction, Iqn, Labels, LogAction, MoveCause, Name, NewNode,
+    NewToken, NodeChange, NodeId, NodeReport, NodeSelector, Nqn, QosChange, QosLimits, ScheduleAction,
+    Secret, SecretHash, SnapshotName, SnapshotVolumeName, TargetPrefix, VolumeId, VolumeName,
 };
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
@@ -59,6 +59,13 @@ pub struct NewVolume {
     /// [`Placement::spread`](crate::Placement::spread) for a new one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_domain: Option<FailureDomain>,
+    /// Device class of the group; by default that of the existing group. See
+    /// [`Placer::default_class`](crate::Placer::default_class) for a new one. Log-structured volumes only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<DeviceClass>,
+    /// The nodes that may store the group; by default those of the existing group, otherwise all. Log-structured volumes only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_selector: Option<NodeSelector>,
     /// Number of reactors that the group is striped over; by default that of the existing group, otherwise it follows
     /// from the size. Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -108,6 +115,8 @@ impl NewVolume {
             erasure_code: None,
             min_replicas: None,
             failure_domain: None,
+            class: None,
+            node_selector: None,
             lanes: None,
             dedup: None,
             limits: QosLimits::default(),
@@ -151,6 +160,10 @@ pub struct NewDevice {
     /// Size in bytes. The node fills it in for a disk or an existing file, and creates a missing file with
     /// this size. `apply` rejects `None`.
     pub size_bytes: Option<u64>,
+    /// Its class. Unless it is given, the node fills in the class that it detects, and a moved disk keeps its own. `apply` takes
+    /// `None` for `ssd`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<DeviceClass>,
     /// Whether existing data on the disk may be overwritten. Used only by the node.
     pub force: bool,
     /// Distinguishes the disk from a block-level copy of it. Filled in by the node.
@@ -598,6 +611,27 @@ pub enum Action {
         /// The failure domain.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         failure_domain: Option<FailureDomain>,
+    },
+    /// Change which devices a group may use. Its data then moves, while the group stays open.
+    SetGroupDevices {
+        /// The group.
+        group: Name,
+        /// Its class; `None` to keep the present one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        class: Option<DeviceClass>,
+        /// Its node selector; `None` to keep the present one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        node_selector: Option<NodeSelector>,
+        /// Whether to drop the present node selector first.
+        #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+        any_node: bool,
+    },
+    /// Change the class of a device. The groups whose class does not include the new one move their data off the device.
+    SetDeviceClass {
+        /// The device.
+        device: Uuid,
+        /// Its new class.
+        class: DeviceClass,
     },
     /// Make another replica node the owner of a group.
     MoveGroup {

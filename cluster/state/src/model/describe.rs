@@ -112,6 +112,12 @@ impl Action {
             Action::SetTargetPrefix(prefix) => format!("set the target prefix {prefix}"),
             Action::SetGroupLabels { group, .. } => format!("change the labels of group {group}"),
             Action::SetGroupPolicy { group, .. } => format!("change group {group}"),
+            Action::SetGroupDevices { group, .. } => {
+                format!("change the class or the nodes of group {group}")
+            }
+            Action::SetDeviceClass { device, class } => {
+                format!("set the class of device {device} to {class}")
+            }
             Action::MoveGroup { group, .. } => format!("move group {group}"),
             Action::ReplaceStore { group, kind, .. } => format!("move a {} of group {group}", kind.noun()),
             Action::AddCopyset { group, .. } => format!("add a copyset to group {group}"),
@@ -203,6 +209,8 @@ impl Action {
             Action::SetTargetPrefix(_) => "set_target_prefix",
             Action::SetGroupLabels { .. } => "set_group_labels",
             Action::SetGroupPolicy { .. } => "set_group_policy",
+            Action::SetGroupDevices { .. } => "set_group_devices",
+            Action::SetDeviceClass { .. } => "set_device_class",
             Action::MoveGroup { .. } => "move_group",
             Action::ReplaceStore { .. } => "replace_store",
             Action::AddCopyset { .. } => "add_copyset",

@@ -62,6 +62,11 @@ pub enum Event {
         /// Its UUID.
         device: Uuid,
     },
+    /// A device has got another class.
+    DeviceClassChanged {
+        /// Its UUID.
+        device: Uuid,
+    },
     /// A device has grown.
     DeviceGrown {
         /// Its UUID.

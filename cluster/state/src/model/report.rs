@@ -1,11 +1,12 @@
 //! The reports of nodes, as opposed to the commands of operators.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{GroupId, LaneUpdate, Name, NodeId, UsageReport, VolumeId};
+use crate::{DeviceClass, GroupId, LaneUpdate, Name, NodeId, UsageReport, VolumeId};
 
 /// A change that only the node that it is about may submit, because only that node knows of it. A report is never
 /// queued as an [`Intent`](crate::Intent).
@@ -74,8 +75,8 @@ pub enum NodeReport {
     },
     /// Record the capacity of a node and the usage of the groups that it owns.
     ReportUsage {
-        /// The live data that its working devices can hold, in bytes; `None` if that is unchanged.
-        capacity_bytes: Option<u64>,
+        /// The live data that its working devices of each class can hold, in bytes; `None` if that is unchanged.
+        capacity_bytes: Option<BTreeMap<DeviceClass, u64>>,
         /// At most [`USAGE_REPORTS_MAX`](crate::USAGE_REPORTS_MAX) groups.
         groups: Vec<UsageReport>,
     },

@@ -113,11 +113,11 @@ fn check_value(value: &str) -> Result<(), NameError> {
 /// variable does not select everything.
 ///
 /// As in Kubernetes, `k!=v` also matches where `k` is missing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Selector(Vec<Term>);
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Term {
     key: String,
     /// `None` stands for any value.
@@ -139,8 +139,13 @@ impl Selector {
 
     /// Returns true if `labels` meet all conditions.
     pub fn matches(&self, labels: &Labels) -> bool {
+        self.matches_with(|key| labels.get(key))
+    }
+
+    /// Returns true if the labels that `value_of` looks up meet all conditions.
+    pub(super) fn matches_with<'a>(&self, value_of: impl Fn(&str) -> Option<&'a str>) -> bool {
         self.0.iter().all(|Term { key, value, is_negated }| {
-            let found = labels.get(key).is_some_and(|own| value.as_ref().is_none_or(|value| value == own));
+            let found = value_of(key).is_some_and(|own| value.as_ref().is_none_or(|value| value == own));
             found != *is_negated
         })
     }

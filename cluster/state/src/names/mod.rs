@@ -1,5 +1,6 @@
 //! Validated names.
 
+pub(super) mod class;
 pub(crate) mod labels;
 pub(super) mod object;
 pub(super) mod project;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::Placer;
 use crate::model::layout::usage::saturate;
 use crate::{
-    ApiErrorKind, ErasureCode, FULL_PERCENT, FailureDomain, Group, NodeId, NodeLoad, Policy, Reason,
-    StoreKind,
+    ApiErrorKind, DeviceClass, DeviceFilter, ErasureCode, FULL_PERCENT, FailureDomain, Group, NodeId,
+    NodeLoad, Policy, Reason, StoreKind,
 };
 
 /// The space figures of a group that only its owner knows.
@@ -14,13 +14,14 @@ use crate::{
 pub struct MeasuredSpace {
     /// One copy of its live data, in bytes. Its reported usage does not tell that while it has stripes of another code.
     pub data_bytes: u64,
-    /// In a cluster of one node, which reports no usage: the load of that node, and the group's part of it in bytes.
+    /// In a cluster of one node, which reports no usage: the load of its devices of the requested class, and the space
+    /// that the group takes on all its devices, in bytes.
     pub single_node: Option<(NodeLoad, u64)>,
 }
 
 impl Placer<'_> {
-    /// Checks that `group` fits with the requested replica count, erasure code and failure domain, on any of the storage
-    /// nodes. A change that only drops replicas always fits.
+    /// Checks that `group` fits with the requested replica count, erasure code and failure domain, on the devices of
+    /// `filter`. A change that only drops replicas, or permits further devices, always fits.
     ///
     /// # Errors
     /// If it would fill nodes beyond [`FULL_PERCENT`]. The error has the space that is needed and available.
@@ -30,21 +31,34 @@ impl Placer<'_> {
         replicas: Option<u8>,
         code: Option<ErasureCode>,
         domain: Option<&FailureDomain>,
+        filter: DeviceFilter<'_>,
         space: MeasuredSpace,
     ) -> Result<(), Reason> {
         let (policy, domain) = self.requested_layout(group, replicas, code, domain)?;
         if (policy.erasure_code, &domain) == (group.policy.erasure_code, &group.failure_domain)
             && policy.replicas <= group.policy.replicas
+            && filter.class.includes(group.class)
+            && (filter.nodes.is_none() || filter.nodes == group.node_selector.as_ref())
         {
             return Ok(());
         }
         let data_shards = policy.erasure_code.map_or(1, ErasureCode::data);
+        // The reservations of thick volumes move to the new devices too.
+        let space = match filter == group.filter() {
+            true => space,
+            false => {
+                MeasuredSpace { data_bytes: space.data_bytes.max(self.catalog.thick_bytes(group)), ..space }
+            }
+        };
         let part_bytes = space.data_bytes.div_ceil(data_shards.into());
         let needed_bytes = part_bytes.saturating_mul(policy.width().into());
         let available_bytes = match (domain.is_device(), space.single_node) {
-            (true, Some((load, own_bytes))) => Some(room_bytes(load, own_bytes)),
-            (true, None) => Some(self.room_on(group, group.owner)),
-            (false, _) => self.room_in_domains(group, &policy, &domain, part_bytes),
+            (true, Some((load, own_bytes))) => {
+                let own = [(group.class_on(group.owner), own_bytes.into())];
+                Some(room_bytes(load, saturate(self.share_of(group.owner, filter.class, own.into_iter()))))
+            }
+            (true, None) => Some(self.room_on(group, group.owner, filter.class)),
+            (false, _) => self.room_in_domains(group, &policy, &domain, filter, part_bytes),
         };
         let Some(available_bytes) = available_bytes.filter(|bytes| *bytes < needed_bytes) else {
             return Ok(());
@@ -52,6 +66,11 @@ impl Placer<'_> {
         let (form, parts) = match policy.erasure_code {
             Some(code) => (format!("the erasure code {code}"), "shards"),
             None => (format!("{} replicas", policy.replicas), "replicas"),
+        };
+        let form = if self.devices.classes().len() > 1 || filter.nodes.is_some() {
+            format!("{form} on {filter}")
+        } else {
+            form
         };
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
         let cause = format!(
@@ -74,16 +93,15 @@ impl Placer<'_> {
         group: &Group,
         policy: &Policy,
         domain: &FailureDomain,
+        filter: DeviceFilter<'_>,
         part_bytes: u64,
     ) -> Option<u64> {
         let mut rooms = BTreeMap::<&str, u64>::new();
-        for (own, node) in self
-            .devices
-            .storage_nodes(self.membership)
-            .filter_map(|node| Some((domain.of(node)?, node.node_id)))
+        for (own, node) in
+            self.suitable_nodes(filter).filter_map(|node| Some((domain.of(node)?, node.node_id)))
         {
             let total = rooms.entry(own).or_default();
-            *total = total.saturating_add(self.room_on(group, node));
+            *total = total.saturating_add(self.room_on(group, node, filter.class));
         }
         let kind = if policy.erasure_code.is_some() { StoreKind::Shards } else { StoreKind::Replicas };
         let per_domain = domain.stores_per_domain(kind, policy.width());
@@ -94,14 +112,14 @@ impl Placer<'_> {
         Some(rooms.into_values().map(|bytes| bytes.min(usable_bytes)).fold(0, u64::saturating_add))
     }
 
-    /// Returns the space that `group` may have on `node`, in bytes.
-    fn room_on(&self, group: &Group, node: NodeId) -> u64 {
+    /// Returns the space that `group` may have on the devices of `class` on `node`, in bytes.
+    fn room_on(&self, group: &Group, node: NodeId, class: DeviceClass) -> u64 {
         let of_kind = |kind| {
             u128::from(self.catalog.share_bytes(group, kind, node))
                 * group.layout_of(kind).regular_count(node) as u128
         };
-        let own_bytes = saturate(group.store_kinds().map(of_kind).sum());
-        room_bytes(self.node_load(node), own_bytes)
+        let own = group.store_kinds().map(|kind| (group.class_on(node), of_kind(kind)));
+        room_bytes(self.class_load(node, class), saturate(self.share_of(node, class, own)))
     }
 }
 

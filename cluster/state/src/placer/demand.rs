@@ -1,13 +1,15 @@
 //! The pools in which background work on a group needs space.
 
 use super::Placer;
-use crate::{Compression, FULL_PERCENT, Group, GroupId, MoveCause, NodeId, Store, StoreKind};
+use crate::{Compression, DeviceClass, FULL_PERCENT, Group, GroupId, MoveCause, NodeId, Store, StoreKind};
 
 /// The space that background work needs for one replica, or for one shard of each stripe.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SpaceDemand {
     /// The nodes that can provide the space between them.
     pub nodes: Vec<NodeId>,
+    /// The class of the devices.
+    pub class: DeviceClass,
     /// The number of distinct devices of a node that each need the space.
     pub devices: u8,
     /// The space in bytes. With 0, the work needs some space, but the amount is unknown.
@@ -27,6 +29,10 @@ impl Group {
             return Vec::new();
         }
         let new = self.usage.incomplete | self.layout.receiving_stores();
+        if new == 0 {
+            // After a change of class, each store moves its chunks between the devices of its own node.
+            return self.write_demands(0).filter(|demand| demand.class == self.class).collect();
+        }
         self.layout.stores_in(new).map(|store| self.store_demand(StoreKind::Replicas, store, 0)).collect()
     }
 
@@ -55,6 +61,7 @@ impl Group {
             layout.stores_in(others.fold(0, |all, copyset| all | copyset & !own) | 1 << store.number);
         SpaceDemand {
             nodes: stores.map(|it| it.node).collect(),
+            class: self.class_of(store),
             devices: layout.regular_count(store.node) as u8,
             bytes,
         }
@@ -77,13 +84,13 @@ impl Placer<'_> {
         let Some((name, group)) = self.catalog.group_by_id(id) else { return Vec::new() };
         // The planner gives a group that outgrows its nodes a further copyset.
         if bytes > 0 {
-            let others = self.devices.storage_nodes(self.membership).filter(|node| {
+            let others = self.suitable_nodes(group.filter()).filter(|node| {
                 group.admits(node.node_id)
                     && !node.draining
-                    && self.is_working(node.node_id)
+                    && self.works_for(node.node_id, group.class)
                     && !group.is_placed_on(node.node_id)
             });
-            let loads = others.map(|node| self.node_load(node.node_id));
+            let loads = others.map(|node| self.class_load(node.node_id, group.class));
             let rooms = loads.map(|load| load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes));
             let part_bytes = rooms.fold(0, u64::saturating_add) / u64::from(group.policy.width());
             let data_parts = group.policy.erasure_code.map_or(1, crate::ErasureCode::data);

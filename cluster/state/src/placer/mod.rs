@@ -4,6 +4,7 @@
 //! that. The planner asks the same questions, so it proposes only moves that the rules accept.
 //! `docs/design/placement.md` has the safety arguments.
 
+mod classes;
 pub(crate) mod conversion;
 pub(crate) mod demand;
 
@@ -19,9 +20,8 @@ use crate::intents::Intents;
 use crate::lanes::Lanes;
 use crate::master_keys::MasterKeys;
 use crate::membership::Membership;
-use crate::model::layout::usage::saturate;
 use crate::tombstones::Tombstones;
-use crate::{Group, NodeId, NodeLoad, Store, StoreKind, Tombstone};
+use crate::{DeviceClass, Group, NodeId, NodeLoad, Store, StoreKind, Tombstone};
 
 /// A read-only view of the domains that placement depends on.
 #[derive(Clone, Copy)]
@@ -36,31 +36,31 @@ pub struct Placer<'a> {
 }
 
 impl Placer<'_> {
-    /// Returns the capacity of `node` and the data that is assigned to it.
+    /// Returns the capacity of all devices of `node` and the data that is assigned to it.
     pub fn node_load(&self, node: NodeId) -> NodeLoad {
-        let stored = self.catalog.stored_load(node);
-        NodeLoad {
-            capacity_bytes: saturate(self.devices.capacity_bytes(node))
-                .min(self.membership.reported_capacity(node).unwrap_or(u64::MAX)),
-            bytes: saturate(stored.bytes),
-            draining_bytes: saturate(stored.draining_bytes),
-        }
+        self.class_load(node, DeviceClass::ANY)
     }
 
     /// Returns true if `node` is up and has a working device.
     pub fn is_working(&self, node: NodeId) -> bool {
-        self.membership.incarnation_of(node).is_some() && self.node_load(node).capacity_bytes > 0
+        self.works_for(node, DeviceClass::ANY)
     }
 
-    /// Returns true if `node` gets a new group only for lack of an alternative: it is draining, in maintenance or full.
-    fn is_avoided(&self, node: NodeId) -> bool {
-        let is_full = |bytes| bytes == 0 || self.node_load(node).is_full();
-        self.membership.is_leaving(node) || self.membership.reported_capacity(node).is_some_and(is_full)
+    /// Returns the load of the devices of `class` on `node`, if that node has reported its capacity.
+    fn reported_load(&self, node: NodeId, class: DeviceClass) -> Option<NodeLoad> {
+        self.membership.reported_capacity(node).map(|_| self.class_load(node, class))
     }
 
-    /// Returns the bit mask of the stores of one `kind` whose nodes are all up and have a working device.
+    /// Returns true if `node` gets a new group of `class` only for lack of an alternative: it is draining or in maintenance, or
+    /// its devices of that class are full.
+    fn is_avoided(&self, node: NodeId, class: DeviceClass) -> bool {
+        let is_full = |load: NodeLoad| load.capacity_bytes == 0 || load.is_full();
+        self.membership.is_leaving(node) || self.reported_load(node, class).is_some_and(is_full)
+    }
+
+    /// Returns the bit mask of the stores of one `kind` that [work](Self::store_works).
     pub fn working_stores(&self, group: &Group, kind: StoreKind) -> u64 {
-        group.layout_of(kind).mask_of(|store| store.nodes().all(|node| self.is_working(node)))
+        group.layout_of(kind).mask_of(|store| self.store_works(group, store))
     }
 
     /// Returns the bit mask of the stores of one `kind` that work and that, as far as the state knows, have all their data or
@@ -103,24 +103,27 @@ impl Placer<'_> {
         self.membership
             .nodes()
             .keys()
-            .any(|node| self.is_working(*node) && self.tombstones.contains(node, &tombstone))
+            .any(|node| self.works_for(*node, group.class) && self.tombstones.contains(node, &tombstone))
     }
 
     /// Returns the best owner among the live replica nodes of `group`: one that has its key, then one that is in service,
     /// then one whose replica is
-    /// not known to lack data, so that it reads locally, then the preferred one, then the one with the fewest groups.
+    /// not known to lack data, so that it reads locally, then one that is not misplaced, then the preferred one, then the one with the fewest groups.
     pub(crate) fn successor(&self, group: &Group) -> Option<NodeId> {
         let stale = self.lagging_stores(group);
         let live =
             group.layout.copyset(0).filter(|store| self.membership.incarnations().contains_key(&store.node));
-        let rank = |&&Store { number, node, .. }: &&Store| {
-            let is_unfit =
-                self.membership.is_leaving(node) || self.membership.reported_capacity(node) == Some(0);
+        let rank = |store: &&Store| {
+            let Store { number, node, misplaced, .. } = **store;
+            let is_deviceless =
+                self.reported_load(node, group.class_of(store)).is_some_and(|it| it.capacity_bytes == 0);
+            let is_unfit = self.membership.is_leaving(node) || is_deviceless;
             let is_other = group.preferred_owner() != Some(node);
             (
                 !self.master_keys.can_open(node, group),
                 is_unfit,
                 stale >> number & 1,
+                misplaced.is_some(),
                 is_other,
                 self.catalog.owned_count(node),
                 node,

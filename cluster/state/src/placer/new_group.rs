@@ -1,6 +1,6 @@
 //! The choice of the nodes of a new group, or of a further store of a copyset.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::Placer;
 use crate::devices::Devices;
@@ -11,7 +11,7 @@ use crate::{
     Action, ApiErrorKind, ErasureCode, FailureDomain, Group, LANES_MAX, Layout, NewVolume, NodeId, Placement,
     Policy, Reason, StoreKind,
 };
-use crate::{Backing, ErrorCode};
+use crate::{Backing, DeviceClass, DeviceFilter, ErrorCode};
 
 /// Replica count of a new group that spans nodes, if there are enough failure domains.
 pub const REPLICAS_DEFAULT: u8 = 3;
@@ -35,6 +35,7 @@ fn novelty(group: &Group, kind: StoreKind, node: NodeId) -> usize {
 /// The placement of a new group with lanes.
 pub(crate) struct Plan {
     pub failure_domain: FailureDomain,
+    pub class: DeviceClass,
     pub policy: Policy,
     /// The first is the owner.
     pub replica_nodes: Vec<NodeId>,
@@ -43,14 +44,18 @@ pub(crate) struct Plan {
     pub is_lazy: bool,
 }
 
-impl Plan {
+impl Placer<'_> {
     /// Returns the placement of the group of `new` on the devices of `node`. The rules for the volume count these.
-    pub fn on_devices(new: &NewVolume, node: NodeId, devices: &Devices) -> Result<Self, Reason> {
+    pub(crate) fn plan_on_devices(&self, new: &NewVolume, node: NodeId) -> Result<Plan, Reason> {
         let failure_domain = FailureDomain::Device;
         let replicas = requested_replicas(new.replicas, new.erasure_code, &failure_domain)?.unwrap_or(1);
-        let policy = policy_of(new, &failure_domain, replicas, devices)?;
-        Ok(Self {
+        let policy = policy_of(new, &failure_domain, replicas, self.devices)?;
+        let filter = self.filter_for(new, &failure_domain, Some(node));
+        self.check_filter(filter)?;
+        self.check_class_devices(node, filter, policy.width())?;
+        Ok(Plan {
             failure_domain,
+            class: filter.class,
             policy,
             replica_nodes: vec![node; replicas.into()],
             shard_nodes: vec![node; new.erasure_code.map_or(0, |code| code.shards().into())],
@@ -109,15 +114,20 @@ impl Placer<'_> {
         };
         if failure_domain.is_device() {
             let node = owner.map_or_else(|| self.place(new, proposer, placement), Ok)?;
-            return Plan::on_devices(new, node, self.devices).map(Some);
+            return self.plan_on_devices(new, node).map(Some);
         }
-        let erasure_code = new.erasure_code;
-        erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, &failure_domain))?;
+        let (erasure_code, filter) = (new.erasure_code, self.filter_for(new, &failure_domain, None));
+        self.check_filter(filter)?;
+        erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, &failure_domain, filter))?;
         let replicas =
             requested_replicas(new.replicas, erasure_code, &failure_domain)?.unwrap_or_else(|| {
-                // A request to spread over racks or sites must not silently get a single copy.
-                let fewest = if matches!(failure_domain, FailureDomain::Label(_)) { 2 } else { 1 };
-                self.default_replicas(&failure_domain).max(fewest)
+                // A request for racks or sites, or for a class that few nodes have, must not silently get a single copy.
+                let all = DeviceFilter::of_class(DeviceClass::ANY);
+                let fewest = match failure_domain {
+                    FailureDomain::Label(_) => 2,
+                    _ => self.default_replicas(&failure_domain, all).min(2),
+                };
+                self.default_replicas(&failure_domain, filter).max(fewest)
             });
         let policy @ Policy { min_replicas, .. } = policy_of(new, &failure_domain, replicas, self.devices)?;
 
@@ -127,15 +137,16 @@ impl Placer<'_> {
         };
         let may_own = |node: NodeId| {
             is_up(node)
-                && self.devices.capacity_bytes(node) > 0
+                && self.suits(node, filter)
                 && failure_domain.of(&self.membership.nodes()[&node]).is_some()
         };
         if let Some(owner) = owner.filter(|owner| !may_own(*owner)) {
-            return Err(self.cannot_own(owner, is_up(owner), &failure_domain));
+            return Err(self.cannot_own(owner, is_up(owner), &failure_domain, filter));
         }
         let first = owner
-            .or(Some(proposer)
-                .filter(|node| !self.is_avoided(*node) && self.master_keys.can_create(*node, new)))
+            .or(Some(proposer).filter(|node| {
+                !self.is_avoided(*node, filter.class) && self.master_keys.can_create(*node, new)
+            }))
             .filter(|node| may_own(*node));
         let mut replica_nodes = Vec::from_iter(first);
         if new.encrypt {
@@ -145,12 +156,21 @@ impl Placer<'_> {
                 StoreKind::Replicas,
                 replicas.min(KEY_HOLDERS_MIN as u8),
                 &failure_domain,
+                filter,
                 None,
                 has_key,
             )?;
             replica_nodes.retain(|node| first == Some(*node) || has_key(*node));
         }
-        self.add_nodes(&mut replica_nodes, StoreKind::Replicas, replicas, &failure_domain, None, is_up)?;
+        self.add_nodes(
+            &mut replica_nodes,
+            StoreKind::Replicas,
+            replicas,
+            &failure_domain,
+            filter,
+            None,
+            is_up,
+        )?;
         let up = replica_nodes.iter().filter(|node| is_up(**node)).count();
         if up < usize::from(min_replicas) {
             let cause = format!("writes need {min_replicas} replicas, but only {up} suitable nodes are up");
@@ -162,7 +182,7 @@ impl Placer<'_> {
                 (
                     !is_up(*node),
                     !self.master_keys.can_create(*node, new),
-                    self.is_avoided(*node),
+                    self.is_avoided(*node, filter.class),
                     self.catalog.owned_count(*node),
                 )
             });
@@ -173,38 +193,73 @@ impl Placer<'_> {
         let group = Group {
             owner: replica_nodes[0],
             failure_domain,
+            class: filter.class,
             layout: Layout::on_nodes(&replica_nodes),
             ..self.catalog.new_group(self.tombstones, proposer, new, policy)
         };
         let mut shard_nodes = Vec::new();
         self.complete_copyset(&mut shard_nodes, &group, StoreKind::Shards, is_up)?;
-        let failure_domain = group.failure_domain;
-        Ok(Some(Plan { failure_domain, policy, replica_nodes, shard_nodes, is_lazy: false }))
+        let Group { failure_domain, class, .. } = group;
+        Ok(Some(Plan { failure_domain, class, policy, replica_nodes, shard_nodes, is_lazy: false }))
     }
 
     /// Returns the default replica count of a new group that spans nodes in `domain`.
-    pub(crate) fn default_replicas(&self, domain: &FailureDomain) -> u8 {
-        let mut seen = BTreeSet::new();
-        let domains = self.devices.storage_nodes(self.membership).filter_map(|node| domain.of(node));
-        domains.filter(|domain| seen.insert(*domain)).take(REPLICAS_DEFAULT.into()).count().max(1) as u8
+    pub(crate) fn default_replicas(&self, domain: &FailureDomain, filter: DeviceFilter<'_>) -> u8 {
+        self.domain_count(filter, domain, None, REPLICAS_DEFAULT.into()).max(1) as u8
     }
 
-    fn cannot_own(&self, node: NodeId, is_up: bool, domain: &FailureDomain) -> Reason {
+    /// Checks that `filter` has devices in enough failure domains for a group with `policy` that spans nodes.
+    pub(super) fn check_domains_for(
+        &self,
+        policy: &Policy,
+        domain: &FailureDomain,
+        filter: DeviceFilter<'_>,
+    ) -> Result<(), Reason> {
+        policy.erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, domain, filter))?;
+        let mut rooms = BTreeMap::<&str, usize>::new();
+        for own in self.suitable_nodes(filter).filter_map(|node| domain.of(node)) {
+            *rooms.entry(own).or_default() += 1;
+        }
+        let available: usize = rooms
+            .into_values()
+            .map(|nodes| nodes.min(domain.stores_per_domain(StoreKind::Replicas, policy.replicas)))
+            .sum();
+        match available >= policy.replicas.into() {
+            true => Ok(()),
+            false => Err(self.explain(filter, too_few_domains(domain, policy.replicas, available))),
+        }
+    }
+
+    fn cannot_own(
+        &self,
+        node: NodeId,
+        is_up: bool,
+        domain: &FailureDomain,
+        filter: DeviceFilter<'_>,
+    ) -> Reason {
         let name = self.membership.node_name(node);
         let (code, cause) = match is_up {
             false => (ErrorCode::Unavailable, format!("node {name} is unreachable or has no lease")),
             true if self.devices.capacity_bytes(node) == 0 => {
                 (ErrorCode::NotEnoughDevices, format!("node {name} has no device for log-structured volumes"))
             }
-            true => (ErrorCode::Conflict, format!("node {name} has no label {domain}")),
+            true => match self.devices.check_suits(&self.membership.nodes()[&node], filter) {
+                Ok(()) => (ErrorCode::Conflict, format!("node {name} has no label {domain}")),
+                Err(reason) => return reason,
+            },
         };
         Reason::new(code, cause).hint("choose another node, or omit --node")
     }
 
-    /// Checks that the cluster has a failure domain for each shard of `code`.
-    pub(super) fn check_domain_count(&self, code: ErasureCode, domain: &FailureDomain) -> Result<(), Reason> {
-        let domains = self.devices.storage_nodes(self.membership).filter_map(|node| domain.of(node));
-        let (available, needed) = (domains.collect::<BTreeSet<_>>().len(), code.shards());
+    /// Checks that `filter` has devices in a failure domain for each shard of `code`.
+    pub(super) fn check_domain_count(
+        &self,
+        code: ErasureCode,
+        domain: &FailureDomain,
+        filter: DeviceFilter<'_>,
+    ) -> Result<(), Reason> {
+        let needed = code.shards();
+        let available = self.domain_count(filter, domain, None, needed.into());
         let (unit, hint) = match domain {
             _ if available >= needed.into() => return Ok(()),
             FailureDomain::Label(label) => (
@@ -216,8 +271,8 @@ impl Placer<'_> {
             }
         };
         let cause = format!("the erasure code {code} needs {needed} {unit}, but the cluster has {available}");
-        Err(Reason::new(shortage_code(domain), cause)
-            .hint(format!("{hint}, or choose a code with fewer shards")))
+        let shortage = Reason::new(shortage_code(domain), cause);
+        Err(self.explain(filter, shortage.hint(format!("{hint}, or choose a code with fewer shards"))))
     }
 
     /// Extends the `nodes` of a copyset of `group` to the size that its policy demands.
@@ -228,18 +283,16 @@ impl Placer<'_> {
         kind: StoreKind,
         is_up: impl Fn(NodeId) -> bool,
     ) -> Result<(), Reason> {
-        let added =
-            self.add_nodes(nodes, kind, group.copyset_size(kind), &group.failure_domain, Some(group), is_up);
+        let (domain, filter) = (&group.failure_domain, group.filter());
+        let added = self.add_nodes(nodes, kind, group.copyset_size(kind), domain, filter, Some(group), is_up);
         match (added, group.policy.erasure_code) {
-            (Err(reason), Some(code)) => {
-                self.check_domain_count(code, &group.failure_domain).and(Err(reason))
-            }
+            (Err(reason), Some(code)) => self.check_domain_count(code, domain, filter).and(Err(reason)),
             (added, _) => added,
         }
     }
 
-    /// Extends the `nodes` of a copyset to `size` nodes, evenly over the failure domains. Prefers nodes that are up,
-    /// then those that are not avoided, then those that have a store of the group, then the lowest provisioned share of
+    /// Extends the `nodes` of a copyset to `size` nodes that suit `filter`, evenly over the failure domains. Prefers nodes that
+    /// are up, then those that are not avoided, then those that have a store of the group, then the lowest provisioned share of
     /// the capacity, then the fewest groups. `group` is the group if it exists.
     fn add_nodes(
         &self,
@@ -247,13 +300,16 @@ impl Placer<'_> {
         kind: StoreKind,
         size: u8,
         domain: &FailureDomain,
+        filter: DeviceFilter<'_>,
         group: Option<&Group>,
         is_up: impl Fn(NodeId) -> bool,
     ) -> Result<(), Reason> {
         if nodes.len() >= usize::from(size) {
             return Ok(());
         }
-        let pending_bytes = self.pending_bytes();
+        let (class, pending_bytes) = (filter.class, self.pending_bytes(filter.class));
+        // With several classes, the share of one class does not follow the ranking.
+        let is_ranked = self.devices.classes().len() == 1;
         let limit = domain.stores_per_domain(kind, size);
         while nodes.len() < usize::from(size) {
             let used = nodes.iter().map(|node| &self.membership.nodes()[node]);
@@ -262,7 +318,7 @@ impl Placer<'_> {
             let (mut best, mut deleting): (Option<Rank>, Option<Reason>) = (None, None);
             for &(share, groups, node) in self.catalog.ranked_nodes() {
                 // Pending volumes only lower the rank of a node, so no later one can be better.
-                if best.is_some_and(|best| best < (0, false, false, 0, share, groups, node)) {
+                if is_ranked && best.is_some_and(|best| best < (0, false, false, 0, share, groups, node)) {
                     break;
                 }
                 let own =
@@ -272,6 +328,7 @@ impl Placer<'_> {
                 if sharing >= limit
                     || on_node >= domain.stores_per_node(size)
                     || group.is_some_and(|it| !it.admits(node))
+                    || !self.suits(node, filter)
                 {
                     continue;
                 }
@@ -279,27 +336,30 @@ impl Placer<'_> {
                     deleting.get_or_insert(reason);
                     continue;
                 }
-                let share =
-                    self.catalog.provisioned_share(node, pending_bytes.get(&node).copied().unwrap_or(0));
+                let bytes = self.share_of(node, class, self.catalog.provisioned_on(node))
+                    + pending_bytes.get(&node).unwrap_or(&0);
+                let share = (bytes << 32) / self.devices.class_bytes(node, class);
                 let novelty = group.map_or(0, |group| novelty(group, kind, node));
-                let rank = (sharing, !is_up(node), self.is_avoided(node), novelty, share, groups, node);
+                let rank =
+                    (sharing, !is_up(node), self.is_avoided(node, class), novelty, share, groups, node);
                 best = Some(best.map_or(rank, |best| rank.min(best)));
             }
             match (best, deleting) {
                 (Some((.., node)), _) => nodes.push(node),
-                (None, None) => return Err(too_few_domains(domain, size, nodes.len())),
+                (None, None) => return Err(self.explain(filter, too_few_domains(domain, size, nodes.len()))),
                 (None, Some(reason)) => return Err(reason),
             }
         }
         Ok(())
     }
 
-    /// Returns the size of the volumes that each node is about to store, so that concurrent requests are spread.
-    fn pending_bytes(&self) -> BTreeMap<NodeId, u128> {
+    /// Returns the size of the volumes that each node is about to store in `class`, so that concurrent requests are spread.
+    fn pending_bytes(&self, class: DeviceClass) -> BTreeMap<NodeId, u128> {
         let mut bytes = BTreeMap::new();
         for intent in self.intents.all().values() {
             if let Action::CreateVolume(new) = &intent.action
                 && let Some(group) = self.catalog.groups().get(&new.name.group())
+                && group.class.overlaps(class)
             {
                 for node in group
                     .nodes()

@@ -70,6 +70,7 @@ impl Placer<'_> {
         if policy.erasure_code.or(before.erasure_code).is_some() {
             self.assign_copysets(group, StoreKind::Shards, &mut after)?;
         }
+        self.mark_stores(&mut after, |_, _| None);
         self.master_keys.check_new_owner(self.membership, group, &after)?;
         Ok(Some(PolicyChange::Layout(Box::new(after))))
     }
@@ -86,7 +87,7 @@ impl Placer<'_> {
         let requested = requested_replicas(replicas, code, own)?;
         let spreads = own.is_device()
             && requested.is_some_and(|replicas| replicas > before.replicas)
-            && self.devices.storage_nodes(self.membership).nth(1).is_some();
+            && self.suitable_nodes(group.filter()).nth(1).is_some();
         let domain = domain.unwrap_or(if spreads { &FailureDomain::Node } else { own }).clone();
         let erasure_code = if requested.is_some() { code } else { before.erasure_code };
         let replicas =
@@ -105,7 +106,7 @@ impl Placer<'_> {
             .hint("convert it with --replicas 2, and wait until `ashlar group show` lists no shards")),
             Some(_) if self.catalog.has_thick_volume(group) => Err(thick_conflict()),
             Some(code) if group.policy.erasure_code != Some(code) && !domain.is_device() => {
-                self.check_domain_count(code, domain)
+                self.check_domain_count(code, domain, group.filter())
             }
             _ => Ok(()),
         }
@@ -126,6 +127,7 @@ impl Placer<'_> {
             return Err(Reason::new(ApiErrorKind::Conflict, cause)
                 .hint("first choose the node that is to store it, with `ashlar group move`"));
         }
+        self.check_class_devices(after.owner, after.filter(), after.policy.width())?;
         match after.policy.erasure_code {
             Some(code) => self.devices.check_enough_for(self.membership, code, after.owner),
             None => self.devices.check_replica_count(after.policy.replicas, after.owner),
@@ -208,8 +210,14 @@ impl Placer<'_> {
         let complete = self.complete_stores(group, kind);
         let lagging = if is_replicas { self.lagging_stores(group) } else { layout.receiving_stores() };
         let mut stores: Vec<_> = layout.copyset(position).collect();
-        stores
-            .sort_by_key(|it| (it.node != group.owner, !complete >> it.number & 1, lagging >> it.number & 1));
+        stores.sort_by_key(|it| {
+            (
+                it.node != group.owner,
+                !complete >> it.number & 1,
+                lagging >> it.number & 1,
+                it.misplaced.is_some(),
+            )
+        });
         let mut staying: Vec<&Store> = Vec::new();
         for store in stores.into_iter().filter(|store| after.admits(store.node)) {
             let nodes = staying.iter().chain([&store]).map(|it| &self.membership.nodes()[&it.node]);

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use super::Placer;
 use crate::{
-    Action, ApiErrorKind, Backing, DeviceState, NewVolume, Node, NodeId, NodeReport, Placement, Reason,
+    Action, ApiErrorKind, Backing, FailureDomain, NewVolume, Node, NodeId, NodeReport, Placement, Reason,
 };
 
 /// The volumes that a node owns or is about to create.
@@ -27,6 +27,7 @@ impl Placer<'_> {
             | Action::LocateDisk { disk: device, .. }
             | Action::Report(NodeReport::LoseDevice { device })
             | Action::RemoveDevice { device, .. }
+            | Action::SetDeviceClass { device, .. }
             | Action::ReopenDevice { device, .. } => self.devices.all().get(device).map(|device| device.node),
             _ => None,
         }
@@ -95,11 +96,12 @@ impl Placer<'_> {
         }
     }
 
-    /// Returns true if `new` creates a group, and `node` is a suitable owner of it: it has a lease, enough devices
-    /// and a failure domain, and is neither full, draining nor in maintenance.
+    /// Returns true if `new` creates a group, and `node` is a suitable owner of it: it has a lease, the labels, enough
+    /// devices of the class and a failure domain, and is neither full, draining nor in maintenance.
     pub fn is_suitable_owner(&self, node: &Node, new: &NewVolume) -> bool {
         let (id, group) = (node.node_id, new.name.group());
-        let devices = self.devices.of_node(id).filter(|device| device.state == DeviceState::Active).count();
+        let filter = self.filter_for(new, new.failure_domain.as_ref().unwrap_or(&FailureDomain::Node), None);
+        let devices = self.devices.active_count(id, filter.class);
         let fits_domain = new.failure_domain.as_ref().is_none_or(|domain| match domain.is_device() {
             true => devices >= devices_needed(new),
             false => domain.of(node).is_some(),
@@ -108,11 +110,11 @@ impl Placer<'_> {
             && !self.catalog.groups().contains_key(&group)
             && !self.intents.has_any(&group);
         creates_group
-            && devices > 0
+            && self.suits(id, filter)
             && fits_domain
             && self.master_keys.can_create(id, new)
             && self.membership.incarnation_of(id).is_some()
-            && !self.is_avoided(id)
+            && !self.is_avoided(id, filter.class)
     }
 
     /// Chooses the owner of a new group that stays on one node, among the reachable storage nodes: one with a lease and
@@ -124,19 +126,20 @@ impl Placer<'_> {
         proposer: NodeId,
         placement: &Placement,
     ) -> Result<NodeId, Reason> {
+        let filter = self.filter_for(new, &FailureDomain::Device, None);
         let rank = |&node: &NodeId| {
             let Assigned { volumes, log_bytes } = self.load_of(node);
             if !new.backing.is_log() {
                 return (Reverse(0), self.membership.is_leaving(node), node != proposer, 0, volumes, node);
             }
-            let active = self.devices.of_node(node).filter(|device| device.state == DeviceState::Active);
-            let (devices, capacity_bytes) = active
-                .fold((0, 0), |(count, bytes), device| (count + 1, bytes + u128::from(device.size_bytes)));
+            let devices =
+                if self.suits(node, filter) { self.devices.active_count(node, filter.class) } else { 0 };
+            let capacity_bytes = self.devices.capacity_bytes(node);
             // If no node has enough devices, the one with the most yields the most helpful error.
             let usable = usize::min(devices, devices_needed(new));
             (
                 Reverse(usable),
-                self.is_avoided(node),
+                self.is_avoided(node, filter.class),
                 node != proposer,
                 (log_bytes << 32) / u128::max(capacity_bytes, 1),
                 volumes,

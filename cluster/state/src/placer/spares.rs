@@ -27,13 +27,13 @@ impl Placer<'_> {
                     .stores_in(working)
                     .any(|store| self.share_domain(group, StoreKind::Replicas, store.node, node))
         };
-        let is_working = |store: &&Store| store.nodes().all(|node| self.is_working(node));
+        let is_working = |store: &&Store| self.store_works(group, store);
         if let Some(spare) = layout.spares().filter(is_working).find(|store| is_usable(store.node)) {
             return Some(spare.node);
         }
         // The groups of a failed node must not all continue on the same other node.
         let shuffled = |node: &NodeId| (group.id.0 ^ node.0).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let rank = |node: &NodeId| (self.node_load(*node).is_full(), shuffled(node));
+        let rank = |node: &NodeId| (self.class_load(*node, group.class).is_full(), shuffled(node));
         let nodes = self.membership.incarnations().keys().copied();
         nodes.filter(|node| is_usable(*node) && self.check_spare(group, *node).is_ok()).min_by_key(rank)
     }

@@ -52,6 +52,10 @@ impl Placer<'_> {
         if self.node_load(node).capacity_bytes == 0 {
             return Err(conflict(format!("node {} has no working device", name())));
         }
+        self.devices.check_suits(&self.membership.nodes()[&node], group.filter())?;
+        if self.class_load(node, group.class).capacity_bytes == 0 {
+            return Err(conflict(format!("node {} has no working device of class {}", name(), group.class)));
+        }
         if self.membership.incarnation_of(node).is_none() {
             return Err(unavailable(format!("node {} is down", name())));
         }
@@ -253,6 +257,7 @@ impl Placer<'_> {
                 }
             }
         }
+        self.mark_stores(&mut after, |_, _| None);
         // No failover follows, because no incarnation has changed.
         let is_up = self.membership.incarnation_of(after.owner).is_some();
         if !is_up || (after.owner != group.owner && !self.master_keys.can_open(after.owner, group)) {
@@ -278,7 +283,7 @@ impl Placer<'_> {
         let (mut after, mut copyset) = (group.revised(), Vec::new());
         for &node in nodes {
             self.membership.check_member(node)?;
-            if before.regular_store(node).is_none() {
+            if before.regular_store(node).is_none_or(|store| store.misplaced.is_some()) {
                 self.check_newcomer(group, kind, node)?;
             }
             copyset
@@ -309,6 +314,7 @@ impl Placer<'_> {
             Some(_) => {}
             None => before.layout.restore_store(number, node),
         }
+        self.mark_stores(&mut before, |_, _| None);
         // The store that has joined last is most likely the one that has taken the place.
         let mut candidates: Vec<_> = group.layout.copyset(0).collect();
         candidates.sort_by_key(|store| std::cmp::Reverse(store.joined));

@@ -1,15 +1,16 @@
 //! The choice of the node that takes a replica or a shard.
 
 use super::pass::{NodeView, POINT, Pass};
-use crate::{FailureDomain, Group, MoveCause, Name, NodeId, StoreKind, StoreRole};
+use crate::{FailureDomain, Group, MoveCause, Name, NodeId, NodeSelector, StoreKind, StoreRole};
 
-/// The failure domains in which a new store may be.
+/// The failure domains in which a new store may be, and the labels that its node must have.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Domains<'a> {
     /// `None` if every node is its own domain.
     label: Option<&'a Name>,
     /// The domains that have no place for another store.
     taken: Vec<&'a str>,
+    selector: Option<&'a NodeSelector>,
 }
 
 /// A place in a copyset that needs another node.
@@ -173,7 +174,7 @@ impl<'a> Pass<'a> {
     fn may_join(&self, request: Request<'_>, node: NodeId) -> bool {
         let layout = request.group.layout_of(request.kind);
         match request.cause {
-            MoveCause::Heal | MoveCause::Drain => {
+            MoveCause::Heal | MoveCause::Drain | MoveCause::Policy => {
                 layout.copyset_nodes(request.position()).all(|other| other != node)
             }
             _ => layout.stores.iter().all(|it| !it.is_on(node) || it.role == StoreRole::Spare),
@@ -181,20 +182,25 @@ impl<'a> Pass<'a> {
     }
 
     fn is_in(&self, domains: &Domains<'_>, node: NodeId) -> bool {
-        let Some(label) = domains.label else { return true };
-        self.state.membership().nodes()[&node]
-            .profile
-            .labels
-            .get(label)
-            .is_some_and(|own| !domains.taken.contains(&own.as_str()))
+        let record = || &self.state.membership().nodes()[&node];
+        let is_free = |label| {
+            record()
+                .profile
+                .labels
+                .get(label)
+                .is_some_and(|own: &String| !domains.taken.contains(&own.as_str()))
+        };
+        domains.label.is_none_or(is_free)
+            && domains.selector.is_none_or(|selector| selector.matches(record()))
     }
 
     fn domains(&self, request: Request<'_>) -> Domains<'a> {
         let (state, group) = (self.state, request.group);
         // The result outlives the group of the request, which may be a copy.
         let (_, committed) = state.catalog().group_by_id(group.id).expect("the group exists");
+        let selector = committed.node_selector.as_ref();
         let FailureDomain::Label(label) = &committed.failure_domain else {
-            return Domains { label: None, taken: Vec::new() };
+            return Domains { label: None, taken: Vec::new(), selector };
         };
         let of = |node: NodeId| {
             Some(&state.membership().nodes()[&node])
@@ -208,6 +214,6 @@ impl<'a> Pass<'a> {
         let mut taken: Vec<_> = used.iter().copied().filter(is_taken).collect();
         taken.sort_unstable();
         taken.dedup();
-        Domains { label: Some(label), taken }
+        Domains { label: Some(label), taken, selector }
     }
 }

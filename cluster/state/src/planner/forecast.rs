@@ -10,8 +10,8 @@ use super::balance::WINDOW_NODES;
 use super::pass::Pass;
 use super::{Move, Observations, PlannerSettings};
 use crate::{
-    Action, ApiErrorKind, DEVICE_BYTES_MIN, FULL_PERCENT, FailureDomain, Group, Name, NewDevice, Node,
-    NodeId, NodeLoad, Reason, State, Store, StoreKind, StoreRole,
+    Action, ApiErrorKind, DEVICE_BYTES_MIN, DeviceClass, DeviceFilter, FULL_PERCENT, FailureDomain, Group,
+    Name, NewDevice, Node, NodeId, NodeLoad, Reason, State, Store, StoreKind, StoreRole,
 };
 
 /// Maximum number of passes of a forecast. The planner terminates, so this only bounds the time.
@@ -28,6 +28,8 @@ pub enum Scenario {
         capacity_bytes: u64,
         /// Its labels.
         labels: BTreeMap<Name, String>,
+        /// The class of its devices; by default the most common one.
+        class: Option<DeviceClass>,
     },
     /// A node is drained.
     Drain(NodeId),
@@ -105,8 +107,8 @@ impl State {
         let mut risks = BTreeMap::new();
         match *scenario {
             Scenario::Current => {}
-            Scenario::Add { capacity_bytes, ref labels } => {
-                forecast.added = Some(state.add_hypothetical_node(capacity_bytes, labels)?);
+            Scenario::Add { capacity_bytes, ref labels, class } => {
+                forecast.added = Some(state.add_hypothetical_node(capacity_bytes, labels, class)?);
             }
             Scenario::Drain(node) => drop(state.membership.change_service(node, |it| it.draining = true)?),
             Scenario::Lose(node) => {
@@ -175,10 +177,14 @@ impl State {
         &mut self,
         capacity_bytes: u64,
         labels: &BTreeMap<Name, String>,
+        class: Option<DeviceClass>,
     ) -> Result<NodeId, Reason> {
+        let count = |class: &DeviceClass| self.devices.all().values().filter(|it| it.class == *class).count();
+        let class = class.or(self.devices.classes().max_by_key(count)).unwrap_or(DeviceClass::SSD);
         let node_id = self.membership.add_hypothetical_member(labels)?;
         // The new node is assumed to set aside the same share of its devices as the others.
-        let reported = self.membership.capacities().iter().filter(|(_, bytes)| **bytes > 0);
+        let reported =
+            self.membership.capacities().iter().filter(|(_, bytes)| bytes.values().any(|it| *it > 0));
         let (usable, raw) = reported.fold((1, 1), |(usable, raw), (node, _)| {
             (
                 usable + u128::from(self.placer().node_load(*node).capacity_bytes),
@@ -186,11 +192,13 @@ impl State {
             )
         });
         let share = (usable << 16) / raw;
-        self.membership.set_capacity(node_id, ((u128::from(capacity_bytes) * share) >> 16) as u64);
+        self.membership
+            .set_capacity(node_id, [(class, ((u128::from(capacity_bytes) * share) >> 16) as u64)].into());
         let device = NewDevice {
             id: Uuid::max(),
             path: "/new".into(),
             size_bytes: Some(capacity_bytes.max(DEVICE_BYTES_MIN)),
+            class: Some(class),
             force: false,
             identity: Default::default(),
             secret_hash: None,
@@ -304,13 +312,13 @@ impl State {
                 let nodes = layout.copyset_nodes(one);
                 nodes
                     .filter(move |node| layout.copyset_nodes(other).all(|it| it != *node))
-                    .map(|node| placer.node_load(node))
+                    .map(|node| placer.class_load(node, group.class))
             };
             let excess =
                 only_in(from, to).map(|load| load.bytes.saturating_sub(load.bytes_at(FULL_PERCENT))).max();
             let room =
                 only_in(to, from).map(|load| load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes)).min();
-            let works = layout.copyset_nodes(to).all(|node| placer.is_working(node));
+            let works = layout.copyset_nodes(to).all(|node| placer.works_for(node, group.class));
             let bytes = excess
                 .min(room)
                 .filter(|_| works)
@@ -327,7 +335,10 @@ impl State {
     pub fn check_drain(&self, node: NodeId) -> Result<(), Reason> {
         self.check_no_immovable_group(node)?;
         let settings = PlannerSettings { heal: false, balance: false, ..PlannerSettings::default() };
-        let forecast = self.forecast_with(&Scenario::Drain(node), &settings)?;
+        let mut forecast = self.forecast_with(&Scenario::Drain(node), &settings)?;
+        // A group whose misplaced store has nowhere to go is no concern of other nodes.
+        let is_unrelated = |it: &Group| it.misplaced_stores().next().is_some() && !it.is_stored_on(node);
+        forecast.at_risk.retain(|risk| !self.catalog.groups().get(&risk.group).is_some_and(is_unrelated));
         let Some(Risk { group, reason, .. }) = forecast.at_risk.first() else { return Ok(()) };
         let others = match forecast.at_risk.len() - 1 {
             0 => String::new(),
@@ -404,28 +415,40 @@ impl State {
         Err(Reason::new(ApiErrorKind::InUse, cause).hint(group.admits_only(name, &owner).hint))
     }
 
-    /// Returns the node with the most data, and the bytes of it for which the others would have no space after its
-    /// loss; or `None` if they have enough. Ignores the data that no amount of space could heal, as on 3 nodes with
-    /// 3 replicas. Takes time in proportion to the number of nodes and to the groups of that node.
-    pub fn loss_shortfall(&self) -> Option<(NodeId, u64)> {
-        let nodes: Vec<_> = self
-            .devices
-            .storage_nodes(&self.membership)
-            .map(|node| (node, self.placer().node_load(node.node_id)))
-            .collect();
+    /// Returns the node with the most data of a class, and the bytes of it for which the others would have no space after its
+    /// loss; or `None` if they have enough in each class. Ignores the data that no amount of space could heal, as on 3 nodes with
+    /// 3 replicas. For each class, takes time in proportion to the number of nodes and to the groups of that node.
+    pub fn loss_shortfall(&self) -> Option<(NodeId, DeviceClass, u64)> {
+        self.catalog
+            .group_classes()
+            .filter_map(|class| self.class_shortfall(class))
+            .max_by_key(|(.., bytes)| *bytes)
+    }
+
+    fn class_shortfall(&self, class: DeviceClass) -> Option<(NodeId, DeviceClass, u64)> {
+        let placer = self.placer();
+        let nodes = placer.suitable_nodes(DeviceFilter::of_class(class));
+        let nodes: Vec<_> = nodes.map(|node| (node, placer.class_load(node.node_id, class))).collect();
         let (largest, _) = nodes.iter().max_by_key(|(_, load)| load.bytes)?;
         let lost = largest.node_id;
-        // The failure domain, the size of a copyset, the stores of it that one domain may have, and the data.
-        let mut needs: Vec<((&FailureDomain, usize, usize), u64)> = Vec::new();
+        // The failure domain, the size of a copyset, the stores of it that one domain may have, the devices, and the data.
+        let mut needs: Vec<((&FailureDomain, usize, usize, DeviceFilter<'_>), u64)> = Vec::new();
         // The data that each node cannot take, because it already stores the group.
         let mut barred: BTreeMap<NodeId, u64> = BTreeMap::new();
-        let groups = self.catalog.stored_groups_of(lost).filter(|(_, it)| !it.failure_domain.is_device());
+        let groups = self
+            .catalog
+            .stored_groups_of(lost)
+            .filter(|(_, it)| !it.failure_domain.is_device() && class.includes(it.class));
         for (group, kind) in groups.flat_map(|(_, group)| group.store_kinds().map(move |kind| (group, kind)))
         {
             let layout = group.layout_of(kind);
             let Some(position) = layout.copyset_with(lost) else { continue };
-            let shape =
-                (&group.failure_domain, group.copyset_size(kind).into(), group.stores_per_domain(kind));
+            let shape = (
+                &group.failure_domain,
+                group.copyset_size(kind).into(),
+                group.stores_per_domain(kind),
+                group.filter(),
+            );
             let bytes = self.catalog.share_bytes(group, kind, lost);
             for node in layout.copyset_nodes(position) {
                 let total = barred.entry(node).or_default();
@@ -452,12 +475,14 @@ impl State {
             free.reduce(u64::saturating_add)
         };
         let (mut total_bytes, mut shortfall) = (0_u64, 0);
-        for ((domain, size, per_domain), bytes) in needs {
-            let domains: BTreeSet<_> = nodes.iter().filter_map(|(node, _)| domain.of(node)).collect();
+        for ((domain, size, per_domain, filter), bytes) in needs {
+            let domains: BTreeSet<_> =
+                placer.suitable_nodes(filter).filter_map(|node| domain.of(node)).collect();
             // If the stores of a copyset fill all domains, each must stay in its own.
             let is_confined = domains.len() * per_domain <= size;
             let is_candidate = |node: &Node| {
-                domain.of(node).is_some_and(|own| !is_confined || Some(own) == domain.of(largest))
+                placer.suits(node.node_id, filter)
+                    && domain.of(node).is_some_and(|own| !is_confined || Some(own) == domain.of(largest))
             };
             // More space would not make up for a node that is down.
             let is_up =
@@ -469,6 +494,6 @@ impl State {
             }
         }
         let shortfall = shortfall.max(total_bytes.saturating_sub(free_bytes(&|_| true).unwrap_or(0)));
-        (shortfall > 0).then_some((lost, shortfall))
+        (shortfall > 0).then_some((lost, class, shortfall))
     }
 }

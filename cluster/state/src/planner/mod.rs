@@ -13,7 +13,7 @@ mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Action, MoveCause, Name, NodeId, State};
+use crate::{Action, DeviceClass, MoveCause, Name, NodeId, State};
 
 /// The settings of the planner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub struct Observations {
     pub pass: u64,
     /// How long each node has had no incarnation; 0 if it is not listed.
     pub down_ms: BTreeMap<NodeId, u64>,
-    /// How long each node that is up has had no working device; 0 if it is not listed.
+    /// How long each node that is up has had no working device, or none of the class of one of its stores; 0 if it is not listed.
     pub deviceless_ms: BTreeMap<NodeId, u64>,
     /// How long each node has had its incarnation; for ever if it is not listed.
     pub up_ms: BTreeMap<NodeId, u64>,
@@ -82,8 +82,9 @@ pub struct Observer {
 #[derive(Debug, Clone, Copy)]
 struct History {
     incarnation: Option<u64>,
-    has_device: bool,
-    /// When the two fields above last changed.
+    /// The number of classes for which it lacks a working device. Having no such device at all counts as one more.
+    lacking: usize,
+    /// When it last got or lost its incarnation, or began or ceased to lack devices.
     since_ms: u64,
     owned: usize,
     handed_over_at_ms: Option<u64>,
@@ -100,9 +101,9 @@ const BOUNCE_MS: u64 = 60_000;
 const BOUNCE_DOUBLINGS_MAX: u32 = 8;
 
 impl History {
-    fn new(incarnation: Option<u64>, has_device: bool, owned: usize, now_ms: u64) -> Self {
+    fn new(incarnation: Option<u64>, lacking: usize, owned: usize, now_ms: u64) -> Self {
         let (handed_over_at_ms, gained_at_ms) = (None, None);
-        Self { incarnation, has_device, since_ms: now_ms, owned, handed_over_at_ms, gained_at_ms, bounces: 0 }
+        Self { incarnation, lacking, since_ms: now_ms, owned, handed_over_at_ms, gained_at_ms, bounces: 0 }
     }
 
     /// Records the number of groups that the node owns.
@@ -135,19 +136,25 @@ impl Observer {
         for &node in state.membership().nodes().keys() {
             let (incarnation, owned) =
                 (state.membership().incarnation_of(node), state.catalog.owned_count(node));
-            let has_device = incarnation.is_some() && state.placer().node_load(node).capacity_bytes > 0;
-            let new = History::new(incarnation, has_device, owned, monotonic_ms);
+            let classes = state.catalog.store_classes(node).chain([DeviceClass::ANY]);
+            let lacking = classes
+                .filter(|class| incarnation.is_some() && !state.placer().works_for(node, *class))
+                .count();
+            let new = History::new(incarnation, lacking, owned, monotonic_ms);
             let history = self.nodes.entry(node).or_insert(new);
-            if (history.incarnation, history.has_device) != (incarnation, has_device) {
+            // The end of one of several shortages must not restart the grace period of the others.
+            if history.incarnation != incarnation
+                || lacking > history.lacking
+                || (lacking == 0) != (history.lacking == 0)
+            {
                 *history = new;
             }
+            history.lacking = lacking;
             history.set_owned(owned, monotonic_ms);
-            let durations = match (incarnation, has_device) {
-                (None, _) => &mut seen.down_ms,
-                (Some(_), false) => &mut seen.deviceless_ms,
-                (Some(_), true) => &mut seen.up_ms,
-            };
-            durations.insert(node, monotonic_ms.saturating_sub(history.since_ms));
+            let elapsed = (node, monotonic_ms.saturating_sub(history.since_ms));
+            seen.down_ms.extend(incarnation.is_none().then_some(elapsed));
+            seen.deviceless_ms.extend((lacking > 0).then_some(elapsed));
+            seen.up_ms.extend(state.placer().is_working(node).then_some(elapsed));
             seen.handed_over_ms.extend(history.handed_over_ms(monotonic_ms).map(|elapsed| (node, elapsed)));
         }
         seen
@@ -179,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_node_that_keeps_giving_up_groups_waits_ever_longer() {
-        let (mut history, mut now_ms) = (History::new(Some(1), true, 0, 0), 0);
+        let (mut history, mut now_ms) = (History::new(Some(1), 0, 0, 0), 0);
         let elapsed = [5_000, 5_000, 5_000, BOUNCE_MS].map(|kept_ms| {
             history.set_owned(1, now_ms);
             history.set_owned(0, now_ms + kept_ms);

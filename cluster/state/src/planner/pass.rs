@@ -1,10 +1,13 @@
 //! One pass of the planner: its view of the nodes, and the moves that it has chosen so far.
+//!
+//! A pass applies its rules once for each class that groups have. It then sees only the groups of that class, and of each node
+//! only the devices of that class.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::destination::{Domains, Request};
 use super::{Move, Observations, PlannerSettings};
-use crate::{Action, Group, MoveCause, Name, NodeId, NodeLoad, State, Store, StoreKind};
+use crate::{Action, DeviceClass, Group, MoveCause, Name, NodeId, NodeLoad, State, Store, StoreKind};
 
 /// Maximum number of moves of a pass.
 const MOVES_MAX: usize = 256;
@@ -22,11 +25,14 @@ pub(super) fn level(load: &NodeLoad, bytes: u64) -> u64 {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct NodeView {
     pub load: NodeLoad,
-    /// True if it is up and has a working device.
+    /// True if it is up and has a working device of the class.
     pub is_working: bool,
-    /// True if it may get replicas and groups.
+    /// True if it may get groups, given a device for them.
+    pub is_in_service: bool,
+    /// True if it may get replicas and groups of the class.
     pub is_eligible: bool,
     pub owned: usize,
+    /// The groups of the class that it stores.
     pub stored: usize,
     /// The intents that it must perform.
     pub intents: usize,
@@ -72,6 +78,15 @@ pub(super) struct Place<'a> {
     pub bytes: u64,
 }
 
+/// The data of a replacement that is queued or chosen, and thus not part of the loads in the state.
+#[derive(Clone, Copy)]
+struct Shift {
+    class: DeviceClass,
+    from: NodeId,
+    to: NodeId,
+    bytes: u64,
+}
+
 /// The result of a pass.
 #[derive(Debug, Default)]
 pub(super) struct Proposed {
@@ -84,6 +99,9 @@ pub(super) struct Pass<'a> {
     pub state: &'a State,
     pub seen: &'a Observations,
     pub settings: &'a PlannerSettings,
+    /// The class whose turn it is.
+    pub class: DeviceClass,
+    shifts: Vec<Shift>,
     nodes: BTreeMap<NodeId, NodeView>,
     /// The eligible nodes by utilisation, then by their number of groups.
     by_level: BTreeSet<(u64, usize, NodeId)>,
@@ -105,6 +123,8 @@ impl<'a> Pass<'a> {
             state,
             seen,
             settings,
+            class: DeviceClass::ANY,
+            shifts: Vec::new(),
             nodes,
             by_level,
             unsatisfiable,
@@ -114,19 +134,22 @@ impl<'a> Pass<'a> {
         };
         pass.view_nodes();
         pass.count_moves_in_flight();
-        pass.apply_all_rules();
+        for class in state.catalog().group_classes() {
+            pass.view_class(class);
+            pass.apply_all_rules();
+        }
         pass.proposed
     }
 
     fn apply_all_rules(&mut self) {
         self.follow_keys();
-
         self.heal();
         self.swap_back();
         self.gather_stores();
         self.hand_over();
         self.drain();
         self.relieve();
+        self.replace_misplaced();
         self.follow_preferences();
         self.spread();
         if self.settings.balance {
@@ -143,23 +166,34 @@ impl<'a> Pass<'a> {
                 let (action, cause) = (Action::SetMaintenance { node, until_ms: None }, MoveCause::Drain);
                 self.push(None, Move { action, cause, group: None, from: None, to: None, bytes: 0, reason });
             }
-            let load = state.placer().node_load(node);
-            let is_working = state.membership().incarnation_of(node).is_some() && load.capacity_bytes > 0;
             let is_settled = seen.up_ms.get(&node).is_none_or(|up| *up >= self.settings.settle_ms);
             let view = NodeView {
-                load,
-                is_working,
-                is_eligible: is_working
-                    && is_settled
+                is_in_service: is_settled
                     && !state.membership().is_leaving(node)
                     && !seen.excluded.contains(&node),
                 owned: state.catalog.owned_count(node),
-                stored: state.catalog().stored_group_count(node),
                 intents: state.intents.count_of(node),
                 ..NodeView::default()
             };
             self.update(node, |it| *it = view);
         }
+    }
+
+    /// Turns to `class`.
+    fn view_class(&mut self, class: DeviceClass) {
+        let state = self.state;
+        self.class = class;
+        self.unsatisfiable.clear();
+        for node in self.nodes_where(|_, _| true) {
+            self.update(node, |it| {
+                it.load = state.placer().class_load(node, class);
+                it.is_working =
+                    state.membership().incarnation_of(node).is_some() && it.load.capacity_bytes > 0;
+                it.is_eligible = it.is_working && it.is_in_service;
+                it.stored = state.catalog().class_group_count(node, class);
+            });
+        }
+        self.shifts.clone().into_iter().for_each(|shift| self.apply_shift(shift));
     }
 
     fn count_moves_in_flight(&mut self) {
@@ -169,7 +203,7 @@ impl<'a> Pass<'a> {
                 for store in layout.stores_in(layout.receiving_stores()) {
                     // A move to a node that is down makes no progress, and must not hold up others.
                     if let Some(cause) = layout.moves_to(store.number).map(|(it, _)| it.cause).min()
-                        && self.is_present(store)
+                        && self.is_present(group, store)
                     {
                         self.count_move(store.node, cause);
                     }
@@ -195,7 +229,17 @@ impl<'a> Pass<'a> {
         self.most_urgent = Some(self.most_urgent.map_or(cause, |other| other.min(cause)));
     }
 
-    fn count_replacement(&mut self, Request { from, cause, bytes, .. }: Request<'_>, to: NodeId) {
+    fn count_replacement(&mut self, Request { group, from, cause, bytes, .. }: Request<'_>, to: NodeId) {
+        let shift = Shift { class: group.class, from, to, bytes };
+        self.shifts.push(shift);
+        self.apply_shift(shift);
+        self.count_move(to, cause);
+    }
+
+    fn apply_shift(&mut self, Shift { class, from, to, bytes }: Shift) {
+        if !class.overlaps(self.class) {
+            return;
+        }
         self.update(from, |it| {
             it.load.bytes = it.load.bytes.saturating_sub(bytes);
             it.load.draining_bytes = it.load.draining_bytes.saturating_add(bytes);
@@ -203,7 +247,6 @@ impl<'a> Pass<'a> {
         self.update(to, |it| {
             (it.load.bytes, it.stored) = (it.load.bytes.saturating_add(bytes), it.stored + 1)
         });
-        self.count_move(to, cause);
     }
 
     fn count_handover(&mut self, from: NodeId, to: NodeId) {
@@ -224,11 +267,13 @@ impl<'a> Pass<'a> {
         self.nodes.get(&node).copied().unwrap_or_default()
     }
 
-    /// Returns the regular stores of `node` that other nodes could replace, each with the size of its first copyset on `node`. The
-    /// smallest is first.
+    /// Returns the regular stores of the class on `node` that other nodes could replace, each with the size of its first copyset
+    /// on `node`. The smallest is first.
     pub fn places_on(&self, node: NodeId) -> Vec<Place<'a>> {
         let catalog = self.state.catalog();
-        let groups = catalog.stored_groups_of(node).filter(|(_, group)| !group.failure_domain.is_device());
+        let groups = catalog
+            .stored_groups_of(node)
+            .filter(|(_, it)| it.class == self.class && !it.failure_domain.is_device());
         let of_group = |(name, group): (&'a Name, &'a Group)| {
             group.store_kinds().filter_map(move |kind| {
                 let bytes = catalog.copyset_bytes(group, kind, group.layout_of(kind).copyset_with(node)?);
@@ -255,8 +300,8 @@ impl<'a> Pass<'a> {
     }
 
     /// Returns true if all nodes of `store` are working.
-    pub fn is_present(&self, store: &Store) -> bool {
-        store.nodes().all(|node| self.node(node).is_working)
+    pub fn is_present(&self, group: &Group, store: &Store) -> bool {
+        self.state.placer().store_works(group, store)
     }
 
     /// Returns true if `group` has all its replicas and shards, and none of them is moving.
@@ -272,7 +317,11 @@ impl<'a> Pass<'a> {
         self.proposed.moves.len() < MOVES_MAX
             && !self.chosen.contains(name)
             && !self.seen.postponed.contains(name)
-            && self.state.catalog.changeable_group(&self.state.membership, name).is_ok()
+            && self
+                .state
+                .catalog
+                .changeable_group(&self.state.membership, name)
+                .is_ok_and(|it| it.class == self.class)
     }
 
     /// Returns true if the group `name` may change without failing a request or repeating a queued move.

@@ -24,6 +24,14 @@ impl<'a> Pass<'a> {
         for node in self.nodes_where(|_, view| !view.is_working && view.stored > 0) {
             let Some(is_overdue) = self.is_lost(node) else { continue };
             for Place { name, group, kind, .. } in self.places_on(node) {
+                // A misplaced store works on the devices of another class.
+                if group
+                    .layout_of(kind)
+                    .regular_store(node)
+                    .is_some_and(|store| self.is_present(group, store))
+                {
+                    continue;
+                }
                 let redundancy = state.placer().redundancy_left(group, kind);
                 if is_overdue || redundancy.is_none_or(|left| left == 0) {
                     endangered.push((redundancy, kind, name, node));
@@ -51,6 +59,13 @@ impl<'a> Pass<'a> {
     pub fn loss_reason(&self, node: NodeId) -> String {
         match self.state.membership().incarnation_of(node) {
             None => format!("node {} is down", self.state.membership().node_name(node)),
+            Some(_) if self.state.placer().is_working(node) => {
+                format!(
+                    "node {} has no working device of class {}",
+                    self.state.membership().node_name(node),
+                    self.class
+                )
+            }
             Some(_) => format!("node {} has no working device", self.state.membership().node_name(node)),
         }
     }
@@ -66,7 +81,8 @@ impl<'a> Pass<'a> {
         let is_expected = record.maintenance_until_ms.is_some() && !record.removed;
         let is_enabled = (settings.heal && !is_expected) || record.draining;
         // Missing devices may return, but failed ones and removed nodes do not.
-        let is_final = record.draining || record.removed || self.state.devices.capacity_bytes(node) == 0;
+        let is_final =
+            record.draining || record.removed || self.state.devices.active_count(node, self.class) == 0;
         (is_enabled && elapsed_ms >= settings.settle_ms.min(settings.grace_ms))
             .then_some(is_final || elapsed_ms >= settings.grace_ms)
     }
@@ -74,7 +90,7 @@ impl<'a> Pass<'a> {
     /// Returns the number of working stores in the copyset of `request`.
     fn present_count(&self, request: Request<'_>) -> usize {
         let stores = request.group.layout_of(request.kind).copyset(request.position());
-        stores.filter(|store| self.is_present(store)).count()
+        stores.filter(|store| self.is_present(request.group, store)).count()
     }
 
     /// Finds a place for the replicas or the shards of one copyset that must leave their node, and returns that place.
@@ -192,9 +208,13 @@ impl<'a> Pass<'a> {
                     break;
                 }
                 let rank = |to: &NodeId| (self.lacks_data(group, *to), self.node(*to).owned);
-                let others = group
-                    .replica_nodes()
-                    .filter(|to| self.node(*to).is_eligible && state.master_keys().can_open(*to, group));
+                let working = group
+                    .layout
+                    .copyset(0)
+                    .filter(|it| state.placer().works_for(it.node, group.class_of(it)));
+                let others = working
+                    .map(|store| store.node)
+                    .filter(|to| self.node(*to).is_in_service && state.master_keys().can_open(*to, group));
                 if let Some(to) = others.min_by_key(rank).filter(|_| self.is_idle(name)) {
                     let reason = format!("node {} is in maintenance", state.membership().node_name(node));
                     self.move_owner(name, to, MoveCause::Drain, reason);
@@ -268,6 +288,43 @@ impl<'a> Pass<'a> {
                         &reason,
                     );
                 }
+            }
+        }
+    }
+
+    /// Replaces the stores on nodes that do not suit the class or the node selector of their group.
+    ///
+    /// The owner's replica goes last, when the other stores have their data. The group then changes its owner only once.
+    pub fn replace_misplaced(&mut self) {
+        let (state, class) = (self.state, self.class);
+        let is_movable = |it: &Group| it.class == class && !it.failure_domain.is_device();
+        for (name, group) in state.catalog().misplaced_groups().filter(|(_, it)| is_movable(it)) {
+            let stores = group
+                .store_kinds()
+                .flat_map(|kind| group.layout_of(kind).regular().map(move |it| (kind, it)));
+            // A store that does not work is left to the healing, unless its node works for the group's class.
+            let misplaced = stores.filter(|(_, it)| {
+                it.misplaced.is_some() && (self.is_present(group, it) || self.node(it.node).is_working)
+            });
+            let mut places: Vec<_> = misplaced.map(|(kind, store)| (kind, store.node)).collect();
+            let is_owner = |place| place == (StoreKind::Replicas, group.owner);
+            places.sort_by_key(|place| is_owner(*place));
+            for place @ (kind, node) in places {
+                if !self.is_idle(name)
+                    || (is_owner(place) && (group.is_moving() || !self.may_optimise(name, group)))
+                {
+                    break;
+                }
+                let reason = format!(
+                    "it is for {}, and so not for node {}",
+                    group.filter(),
+                    state.membership().node_name(node)
+                );
+                self.evacuate(
+                    name,
+                    self.request(group, kind, node, MoveCause::Policy, FULL_PERCENT),
+                    &reason,
+                );
             }
         }
     }
@@ -405,10 +462,11 @@ impl<'a> Pass<'a> {
         let state = self.state;
         for name in state.catalog.displaced_groups() {
             let group = &state.catalog().groups()[name];
-            let Some(to) = group
-                .preferred_owner()
-                .filter(|to| self.may_own(*to) && state.master_keys().can_open(*to, group))
-            else {
+            let Some(to) = group.preferred_owner().filter(|to| {
+                self.may_own(*to)
+                    && state.placer().suits(*to, group.filter())
+                    && state.master_keys().can_open(*to, group)
+            }) else {
                 continue;
             };
             if !group.admits(to)

@@ -119,6 +119,7 @@ impl Tenancy<'_> {
             | Action::ReplaceStore { group, cause: MoveCause::Locality, .. }
             | Action::Schedule { group, .. }
             | Action::SetGroupLabels { group, .. }
+            | Action::SetGroupDevices { group, .. }
             | Action::SetGroupPolicy { group, .. }
             | Action::Mirror(MirrorAction::Group {
                 group,
@@ -213,6 +214,7 @@ impl Tenancy<'_> {
             | Action::RevokeJoinToken { .. }
             | Action::RevokeToken { .. }
             | Action::Rotation(_)
+            | Action::SetDeviceClass { .. }
             | Action::SetListen { .. }
             | Action::SetMaintenance { .. }
             | Action::SetTargetPrefix(_)

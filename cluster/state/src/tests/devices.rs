@@ -44,6 +44,7 @@ fn add_sets_every_field() {
         node: N1,
         path: "/dev/x".into(),
         size_bytes: 1 << 40,
+        class: DeviceClass::SSD,
         added_ms: TIME_MS,
         state: DeviceState::Active,
         failure: None,

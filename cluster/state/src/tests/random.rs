@@ -59,6 +59,8 @@ fn new_volumes() -> impl Strategy<Value = Action> {
                 compression,
                 replicas,
                 lanes,
+                class: None,
+                node_selector: None,
                 dedup: None,
                 limits: QosLimits::default(),
                 labels: Labels::default(),
@@ -97,6 +99,7 @@ fn new_devices() -> impl Strategy<Value = Action> {
             id,
             path: format!("/img{i}"),
             size_bytes,
+            class: None,
             force: false,
             identity: Default::default(),
             secret_hash: None,
@@ -345,9 +348,9 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         }
         Event::DeviceFailed { device } => state.devices().all()[device].failure.is_some(),
         Event::DeviceReopened { device } => state.devices().all()[device].is_open(),
-        Event::DeviceLost { device } | Event::DeviceGrown { device } => {
-            state.devices().all().contains_key(device)
-        }
+        Event::DeviceLost { device }
+        | Event::DeviceGrown { device }
+        | Event::DeviceClassChanged { device } => state.devices().all().contains_key(device),
         Event::DiskLocated { disk } => {
             state.devices().all().contains_key(disk)
                 || state.catalog().volumes().contains_key(&VolumeId(*disk))

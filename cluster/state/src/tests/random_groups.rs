@@ -19,6 +19,8 @@ struct Bench {
     state: State,
     rng: TestRng,
     last_number: u64,
+    /// Whether devices and groups have various classes, and groups have node selectors.
+    has_classes: bool,
     prepared: BTreeMap<NodeId, Change>,
     /// The stores of which each node may have chunks: see [`stores_on`].
     chunks: BTreeMap<(NodeId, GroupId), u128>,
@@ -43,6 +45,17 @@ fn verify_layout_change(state: &State, before: &Group, after: &Group, kind: Stor
     let is_unchanged = old.has_stores_of(new) && rules(before) == rules(after);
     assert!(is_unchanged || (old_version < new_version && before.revision < after.revision));
     let is_gone = |node| state.membership().nodes().get(&node).is_none_or(|it| it.abandoned);
+    // No rule puts a new store on a node that does not suit the group, and no store hides that its node does not match.
+    for store in new.stores.iter().filter(|_| !after.failure_domain.is_device()) {
+        let is_new = old.store(store.number).is_none() && old.stores_on(store.node) == 0;
+        assert!(
+            !is_new || state.placer().suits(store.node, after.filter()),
+            "{store:?} for {}",
+            after.filter()
+        );
+        let matches = after.filter().admits(&state.membership().nodes()[&store.node]);
+        assert!(matches || store.misplaced.is_some(), "{store:?} for {}", after.filter());
+    }
     for store in &old.stores {
         match new.store(store.number) {
             None => assert!(store.is_leaving() || store.nodes().all(is_gone), "{store:?} was dropped"),
@@ -64,6 +77,11 @@ impl Bench {
         self.last_number
     }
 
+    fn device_class(&mut self) -> Option<DeviceClass> {
+        self.has_classes
+            .then(|| [DeviceClass::NVME, DeviceClass::SSD, DeviceClass::HDD][self.pick(3) as usize])
+    }
+
     fn propose(&mut self, node: NodeId, change: Change) {
         let before = self.state.clone();
         let label = match &change {
@@ -77,6 +95,10 @@ impl Bench {
         assert!(!events.is_empty() || self.state == before);
         if events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. })) {
             self.seen.insert(label);
+        }
+        let epochs = |state: &State| Vec::from_iter(state.catalog().groups().values().map(|it| it.epoch));
+        if matches!(label, "set_group_devices" | "set_device_class") {
+            assert_eq!(epochs(&before), epochs(&self.state), "{label} has opened a group again");
         }
         self.verify(&before, &events);
     }
@@ -114,6 +136,11 @@ impl Bench {
                     |it: &Store| earlier.layout.store(it.number).is_some_and(|old| old.node != it.node);
                 let situations = [
                     ("spare", group.layout.spares().next().is_some()),
+                    ("misplaced store", group.misplaced_stores().next().is_some()),
+                    (
+                        "move for the policy",
+                        group.layout.moves.iter().any(|it| it.cause == MoveCause::Policy),
+                    ),
                     ("split store", group.layout.stores.iter().any(is_split)),
                     ("wide stripes", group.shard_layout.copysets.len() > 1),
                     ("heir", group.layout.stores.iter().any(has_heir)),
@@ -188,12 +215,15 @@ impl Bench {
         let (other, index) = (NodeId(1 + self.pick(NODES)), self.pick(3) as u8);
         let erasure_code = ["2+1", "2+2", "3+1", "", "", ""][self.pick(6) as usize].parse().ok();
         let count = count.filter(|_| erasure_code.is_none());
-        match self.pick(38) {
+        let class =
+            ["flash", "any", "hdd", "nvme"][self.pick(4) as usize].parse().ok().filter(|_| self.has_classes);
+        match self.pick(if self.has_classes { 48 } else { 38 }) {
             0..=3 => Action::CreateVolume(NewVolume {
                 id: VolumeId(Uuid::from_u128(self.number().into())),
                 replicas: count.filter(|_| self.pick(3) == 0),
                 erasure_code,
                 failure_domain: domain.filter(|_| self.pick(3) == 0),
+                class: class.filter(|_| index == 0),
                 ..log_volume(volume.as_str())
             }),
             5 if index == 0 => Action::DeleteGroup { group, force: false },
@@ -254,6 +284,16 @@ impl Bench {
                 min_replicas: None,
                 failure_domain: Some(if index == 0 { FailureDomain::Device } else { FailureDomain::Node }),
             },
+            38..=42 => {
+                let node_selector =
+                    ["rack", "rack!=0", "!rack", "", "", ""][self.pick(6) as usize].parse().ok();
+                Action::SetGroupDevices { group, class, node_selector, any_node: index > 0 }
+            }
+            43..=47 => {
+                let device =
+                    self.state.devices().of_node(node).nth(index.into()).map_or(Uuid::nil(), |it| it.id);
+                Action::SetDeviceClass { device, class: self.device_class().unwrap() }
+            }
             _ => Action::ReplaceNode { node },
         }
     }
@@ -369,9 +409,13 @@ impl Bench {
             }
             100..=111 => return self.report(),
             112 | 113 => return self.plan(node),
+            95..=99 if self.has_classes => return self.plan(node),
             114 if self.pick(2) == 0 => return self.take_disks(node),
             115 if self.pick(2) == 0 => {
-                let device = device_on(node, &format!("/new{}", self.number()));
+                let device = NewDevice {
+                    class: self.device_class(),
+                    ..device_on(node, &format!("/new{}", self.number()))
+                };
                 return self
                     .propose(node, Change::submit(&before, Action::AddDevice(device), Placement::default()));
             }
@@ -398,14 +442,15 @@ impl Bench {
 #[test]
 fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
     let mut seen = BTreeSet::new();
-    for seed in 0..12 {
+    for seed in 0..16 {
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]);
         let (prepared, chunks, ownerships) = Default::default();
-        let mut state = storage_cluster_of(NODES);
+        let (mut state, has_classes) = (storage_cluster_of(NODES), seed % 3 == 2);
         for (node, path) in (1..=NODES).map(NodeId).flat_map(|node| [(node, "/e"), (node, "/f")]) {
-            perform(&mut state, node, Action::AddDevice(device_on(node, path)));
+            let class = (has_classes && node != N3 && path == "/f").then_some(DeviceClass::HDD);
+            perform(&mut state, node, Action::AddDevice(NewDevice { class, ..device_on(node, path) }));
         }
-        let mut bench = Bench { state, rng, last_number: 0, prepared, chunks, ownerships, seen };
+        let mut bench = Bench { state, rng, last_number: 0, has_classes, prepared, chunks, ownerships, seen };
         (0..1000).for_each(|_| bench.step());
         while (1..=NODES).any(|node| bench.work(NodeId(node))) {}
         for node in
@@ -440,6 +485,10 @@ fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
         "interrupted intent",
         "gathered",
         "spread",
+        "set_group_devices",
+        "set_device_class",
+        "misplaced store",
+        "move for the policy",
     ] {
         assert!(seen.contains(situation), "{situation}");
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use ashlar_chunk_service::{Clients, serve, serve_pulls, services};
 use ashlar_engine::chunks::{Chunks, Inventory};
 use ashlar_engine::format::store::SLOT_HEADERS_BYTES;
-use ashlar_engine::ids::Epoch;
+use ashlar_engine::ids::{DeviceClass, Epoch};
 use ashlar_engine::lane::{LaneConfig, RebuildBudget};
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::puller::Puller;
@@ -285,7 +285,7 @@ impl Cluster {
     async fn add(&self, index: usize, driver: u16, store: ChunkStore<SimEnv, SimDisk>) {
         let node = self.node(index);
         store.set_reserve(reserve_slots(store.info().slots));
-        node.pool().adopt(node.drivers[usize::from(driver)].attach(store)).await.unwrap();
+        node.pool().adopt(node.drivers[usize::from(driver)].attach(store), DeviceClass::SSD).await.unwrap();
     }
 
     /// Removes a device from its node's pool, as after a hot removal.

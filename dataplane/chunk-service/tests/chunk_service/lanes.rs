@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{LaneKey, StoreSet};
+use ashlar_engine::ids::{DeviceClass, LaneKey, StoreSet};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::lane_set::{LanePlacement, UnwrittenLane};
 use ashlar_engine::layout::{Layout, StoreRecord};
@@ -213,7 +213,7 @@ fn a_thick_volume_reserves_space_on_every_node() {
     run(1, async |cluster| {
         let (_volume, lanes) = (Volume::new(cluster), cluster.node(0).lanes.clone());
         lanes.create_thick_volume(KEY, VOLUME, 8 << 20, Compression::None).await.unwrap();
-        let reserved = |index| cluster.node(index).pool().reserved_chunks();
+        let reserved = |index| cluster.node(index).pool().reserved_chunks(DeviceClass::ANY);
         assert!((0..NODES).all(|index| (64..160).contains(&reserved(index))), "{}", reserved(1));
     });
 }
@@ -287,7 +287,7 @@ fn a_thick_volume_reserves_space_for_each_regular_store_of_a_node() {
         volume.layout.stores.push(StoreRecord { is_leaving: true, ..StoreRecord::new(3, 2) });
         volume.declare();
         cluster.node(0).lanes.create_thick_volume(KEY, VOLUME, 2 << 20, Compression::None).await.unwrap();
-        let reserved = |index| cluster.node(index).pool().reserved_chunks();
+        let reserved = |index| cluster.node(index).pool().reserved_chunks(DeviceClass::ANY);
         assert!(reserved(2) >= 16 && reserved(1) == 2 * reserved(2), "{} and {}", reserved(1), reserved(2));
     });
 }

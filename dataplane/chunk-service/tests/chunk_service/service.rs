@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use ashlar_chunk_service::{Clients, Cluster as _, services};
 use ashlar_engine::chunks::{Chunk, Chunks, Inventory, Ordinals, Reservation, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
+use ashlar_engine::ids::{
+    ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret,
+};
 use ashlar_engine::remote::{PeerPools, RemoteChunk, RemoteStore};
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::DiskError;
@@ -469,7 +471,9 @@ fn a_chunk_is_failing_once_an_append_has_failed_and_the_pool_learns_it() {
         let faults = DiskFaults { write_error: Rate::ALWAYS, ..Profile::fault_free().disk };
         cluster.control.set_disk_faults(cluster.disks[1][device_of(&chunk)], Some(faults));
         assert!(chunk.append(FIRST, 4096, &[page(2)]).await.is_err() && chunk.is_failing());
-        cluster.until("the pool knows", || cluster.node(1).pool().writable_devices() == 1).await;
+        cluster
+            .until("the pool knows", || cluster.node(1).pool().writable_devices(DeviceClass::ANY) == 1)
+            .await;
     });
 }
 
@@ -507,7 +511,11 @@ fn a_restarted_node_is_unreachable_until_its_devices_are_open() {
         cluster.until("the chunk has returned", || !chunk.is_failing()).await;
         assert_eq!(read(&chunk, 0, 4096).await.unwrap(), [1; 4096]);
         assert_eq!(chunk.append(FIRST, 4096, &[page(2)]).await, Err(GONE));
-        cluster.until("the reservation is restored", || cluster.node(1).pool().reserved_chunks() == 9).await;
+        cluster
+            .until("the reservation is restored", || {
+                cluster.node(1).pool().reserved_chunks(DeviceClass::ANY) == 9
+            })
+            .await;
     });
 }
 
@@ -547,7 +555,10 @@ fn a_discard_spares_a_later_owner_and_is_final() {
         server.pool().discard(LANE.key, FIRST).await.unwrap();
         assert_eq!(store.create(id(2), FIRST, SegmentSecret::NONE).await.map(drop), Err(GONE));
         let pool = server.pool();
-        assert_eq!((pool.list(None), pool.fence_of(LANE.key), pool.reserved_chunks()), (vec![], Epoch(0), 0));
+        assert_eq!(
+            (pool.list(None), pool.fence_of(LANE.key), pool.reserved_chunks(DeviceClass::ANY)),
+            (vec![], Epoch(0), 0)
+        );
     });
 }
 

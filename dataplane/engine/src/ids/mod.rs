@@ -1,11 +1,13 @@
 //! The identifiers and units of the engine.
 
+mod class;
 mod secret;
 mod store_set;
 
 use std::fmt;
 use std::ops::RangeInclusive;
 
+pub use class::DeviceClass;
 pub use secret::{ChecksumSeed, SecretGenerator, SegmentSecret, TAG_BYTES, Tag, TagKey, TagPurpose};
 pub use store_set::{REPLICAS_MAX, STORES_MAX, StoreSet};
 

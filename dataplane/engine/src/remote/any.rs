@@ -12,7 +12,7 @@ use crate::chunks::{
     Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, GcResponse, Inventory, Numbers, Ordinals, Pull,
     RepairRank, Reservation, Reserve, Seal, StoreError, StoreInfo,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
+use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, ChunkState};
 
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
@@ -161,6 +161,10 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
 
     fn info(&self) -> StoreInfo {
         query!(self, store => store.info())
+    }
+
+    fn set_class(&self, class: DeviceClass) {
+        query!(self, store => store.set_class(class));
     }
 
     fn is_local(&self) -> bool {

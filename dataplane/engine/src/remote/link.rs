@@ -12,9 +12,10 @@ use ashlar_env::timeout::within;
 
 use super::store::Store;
 use crate::chunks::CopyError;
+use crate::ids::DeviceClass;
 use crate::protocol::{
-    BoxedFuture, FailedAt, GONE, IoCompletion, IoReply, IoRequest, NoReply, PoolReply, PoolRequest,
-    PoolStatus, PullRequest, Reachability, Transport, one_shot,
+    BoxedFuture, ClassSpace, FailedAt, GONE, IoCompletion, IoReply, IoRequest, NoReply, PoolReply,
+    PoolRequest, PoolStatus, PullRequest, Reachability, Transport, one_shot,
 };
 
 /// The interval at which an idle link asks for the status of the pool.
@@ -36,6 +37,8 @@ pub struct Link {
     stores: RefCell<Vec<Weak<Store>>>,
     /// The last reported status. `None` after a loss of the connection.
     status: Cell<Option<PoolStatus>>,
+    /// The [`PoolReply::classes`] that came with `status`.
+    classes: RefCell<Vec<ClassSpace>>,
     /// True if the status or a listing may be outdated.
     needs_update: Cell<bool>,
     update_needed: WaitList,
@@ -54,6 +57,7 @@ impl Link {
             io_calls,
             stores,
             status,
+            classes: RefCell::default(),
             needs_update,
             update_needed,
             detacher: Detacher::start(env),
@@ -74,6 +78,13 @@ impl Link {
     pub fn status(&self) -> Option<PoolStatus> {
         let is_connected = |transport: Rc<dyn Transport>| transport.reachability() == Reachability::Connected;
         self.status.get().filter(|_| self.is_local || self.transport.upgrade().is_some_and(is_connected))
+    }
+
+    /// Returns the space on the devices of `class`, if the pool is reachable and has such a device.
+    pub(super) fn space(&self, class: DeviceClass) -> Option<ClassSpace> {
+        let all = self.status()?.space;
+        let listed = || self.classes.borrow().iter().find(|it| it.class == class).copied();
+        if class.includes(all.class) { Some(all) } else { listed() }
     }
 
     /// Asks for the pool's status, and reloads the listings that are outdated.
@@ -140,6 +151,7 @@ impl Link {
         let completion = move |reply: Result<PoolReply, NoReply>| {
             if let Ok(reply) = &reply {
                 link.note_status(reply.status);
+                link.classes.borrow_mut().clone_from(&reply.classes);
             }
             complete(apply(reply));
         };

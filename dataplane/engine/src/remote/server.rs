@@ -8,9 +8,10 @@ use std::time::Duration;
 use ashlar_env::{Disk, Env, Instant};
 
 use crate::chunks::{Chunk, Chunks, Inventory, Ordinals, Reservation, StoreError};
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, REPLICAS_MAX};
+use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX};
 use crate::protocol::{
-    BoxedFuture, ChunkState, Detail, GONE, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest, PoolStatus,
+    BoxedFuture, ChunkState, ClassSpace, Detail, GONE, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest,
+    PoolStatus, REPLY_CLASSES_MAX,
 };
 use crate::store::PoolService;
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
@@ -62,7 +63,9 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
             | PoolRequest::Locate { id } => (Detail::None, self.chunk_state(id).into_iter().collect()),
             _ => (result.clone().unwrap_or(Detail::None), Vec::new()),
         };
-        PoolReply { error: result.err(), status: self.status(), detail, chunks }
+        let classes = self.pool.partial_classes().into_iter().take(REPLY_CLASSES_MAX);
+        let classes = classes.map(|class| self.space(class)).collect();
+        PoolReply { error: result.err(), status: self.status(), classes, detail, chunks }
     }
 
     async fn run(&self, request: PoolRequest) -> Result<Detail, StoreError> {
@@ -74,21 +77,23 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         }
         match request {
             PoolRequest::Status | PoolRequest::Locate { .. } | PoolRequest::List { .. } => {}
-            PoolRequest::Create { id, epoch, secret, reserve, ordinals } => {
-                self.store(ordinals).create_reserved(id, epoch, secret, reserve).await?;
+            PoolRequest::Create { id, epoch, secret, reserve, ordinals, class } => {
+                self.store(ordinals, class).create_reserved(id, epoch, secret, reserve).await?;
             }
             PoolRequest::Seal { id, epoch, seal } => self.chunk(id)?.seal(epoch, seal).await?,
             PoolRequest::Delete { id, epoch } => self.pool.delete(id, epoch).await?,
             PoolRequest::Fence { key, epoch, ordinals } => self.fence(key, epoch, ordinals).await?,
-            PoolRequest::Reserve { lane, epoch, segments, force, ordinals } => {
+            PoolRequest::Reserve { lane, epoch, segments, force, ordinals, class } => {
                 self.admit(lane.key, epoch)?;
                 let reservation = Reservation { segments, replicas: 1 };
-                if let Err(segments) = self.store(ordinals).reserve_space(lane, reservation, force).await {
+                if let Err(segments) =
+                    self.store(ordinals, class).reserve_space(lane, reservation, force).await
+                {
                     return Ok(Detail::Refused { segments });
                 }
             }
-            PoolRequest::Gc { lane } => {
-                if self.pool.request_gc(lane).await {
+            PoolRequest::Gc { lane, class } => {
+                if self.pool.request_gc_in(class, lane).await {
                     return Ok(Detail::Reclaimed);
                 }
             }
@@ -102,9 +107,11 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         Ok(Detail::None)
     }
 
-    /// Returns the pool as the store of a lane that has `ordinals` here.
-    fn store(&self, ordinals: Ordinals) -> ReplicaStore<E, D> {
-        ReplicaStore::new(&self.pool, 0, ordinals, None)
+    /// Returns the pool as the store of a lane that has `ordinals` on the devices of `class` here.
+    fn store(&self, ordinals: Ordinals, class: DeviceClass) -> ReplicaStore<E, D> {
+        let store = ReplicaStore::new(&self.pool, 0, ordinals, None);
+        store.set_class(class);
+        store
     }
 
     /// Returns a handle to a chunk. One that may be on a missing device is unreachable, not absent.
@@ -130,7 +137,7 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         if now.since(oldest.0) > FENCE_TIMEOUT {
             return Err(GONE);
         }
-        let fenced = self.store(ordinals).fence(key, epoch).await;
+        let fenced = self.store(ordinals, DeviceClass::ANY).fence(key, epoch).await;
         let mut fences = self.fences.borrow_mut();
         if fences.get(&key) == Some(&started) {
             fences.remove(&key);
@@ -171,20 +178,28 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
 
     fn status(&self) -> Option<PoolStatus> {
         let inventory = self.pool.inventory()?;
-        let infos: [_; REPLICAS_MAX] = std::array::from_fn(|index| self.pool.info_for(index + 1));
+        let info = self.pool.info();
         self.replies.update(|replies| replies + 1);
         Some(PoolStatus {
             sequence: self.replies.get(),
             // The inventory changes alone when an operator abandons a missing device.
             generation: (self.boot ^ self.pool.generation()).wrapping_add(inventory as u64),
-            chunk_bytes: infos[0].chunk_bytes,
-            align_bytes: infos[0].align_bytes,
-            slots: infos.map(|info| info.slots),
-            free: infos.map(|info| info.free),
-            writable_devices: u8::try_from(self.pool.writable_devices()).unwrap_or(u8::MAX),
-            has_failed: infos[0].failed,
+            chunk_bytes: info.chunk_bytes,
+            align_bytes: info.align_bytes,
+            space: self.space(self.pool.common_class()),
             inventory,
         })
+    }
+
+    fn space(&self, class: DeviceClass) -> ClassSpace {
+        let infos: [_; REPLICAS_MAX] = std::array::from_fn(|index| self.pool.info_for(class, index + 1));
+        ClassSpace {
+            class,
+            slots: infos.map(|info| info.slots),
+            free: infos.map(|info| info.free),
+            writable_devices: u8::try_from(self.pool.writable_devices(class)).unwrap_or(u8::MAX),
+            has_failed: infos[0].failed,
+        }
     }
 }
 

@@ -18,10 +18,10 @@ use crate::chunks::{
     ALL_NUMBERS, Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, GcResponse, Inventory, Numbers, Ordinals,
     Pull, RepairRank, Reservation, Reserve, Seal, StoreError, StoreInfo,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentSecret};
+use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentSecret};
 use crate::protocol::{
-    ChunkState, Detail, FailedAt, GONE, IoOperation, IoReply, IoRequest, NoReply, PAGE_CHUNKS_MAX, PoolReply,
-    PoolRequest, PoolStatus, PullRequest,
+    ChunkState, ClassSpace, Detail, FailedAt, GONE, IoOperation, IoReply, IoRequest, NoReply,
+    PAGE_CHUNKS_MAX, PoolReply, PoolRequest, PoolStatus, PullRequest,
 };
 use crate::slices::{self, dispose, drain};
 
@@ -40,8 +40,11 @@ pub(super) struct Store {
     ordinals: Cell<Ordinals>,
     chunk_bytes: Option<u32>,
     chunks: RefCell<BTreeMap<ChunkId, Rc<Entry>>>,
-    /// The number of cached chunks that are leaving.
+    class: Cell<DeviceClass>,
+    /// The number of cached chunks on devices that are being drained.
     leaving: Cell<usize>,
+    /// The number of cached chunks, by the class of their device.
+    by_class: RefCell<BTreeMap<DeviceClass, usize>>,
     /// Counts the changes of the cache that no request of the lane has caused.
     revision: Cell<u64>,
     /// The epoch of the last fence that succeeded.
@@ -117,7 +120,9 @@ impl RemoteStore {
             ordinals: Cell::new(ordinals),
             chunk_bytes,
             chunks: RefCell::default(),
+            class: Cell::default(),
             leaving: Cell::new(0),
+            by_class: RefCell::default(),
             revision: Cell::new(0),
             epoch: Cell::new(Epoch(0)),
             listing: Cell::new(Listing::Unused),
@@ -138,7 +143,9 @@ impl RemoteStore {
         secret: SegmentSecret,
         reserve: Reserve,
     ) -> Call<Result<RemoteChunk, StoreError>> {
-        let request = PoolRequest::Create { id, epoch, secret, reserve, ordinals: self.0.ordinals.get() };
+        let class = self.0.class.get();
+        let request =
+            PoolRequest::Create { id, epoch, secret, reserve, ordinals: self.0.ordinals.get(), class };
         self.0.request(request, move |store, response| {
             store.apply_change(id, response)?;
             store.open(id).ok_or(GONE)
@@ -175,15 +182,16 @@ impl Store {
     /// Returns the info of a pool with `status`, in its own geometry. One that is unreachable has failed and has no slots.
     fn info_of(&self, status: Option<PoolStatus>) -> StoreInfo {
         let at = self.ordinals.get().replicas() - 1;
+        let space = status.and_then(|_| self.link.space(self.class.get()));
         // The lane of another node has no use for a pool that takes no chunks.
-        let is_usable = |it: PoolStatus| !it.has_failed && (it.writable_devices > 0 || self.link.is_local());
+        let is_usable = |it: ClassSpace| !it.has_failed && (it.writable_devices > 0 || self.link.is_local());
         StoreInfo {
             device: Uuid::nil(),
             chunk_bytes: status.map_or(0, |status| status.chunk_bytes),
             align_bytes: status.map_or(0, |status| status.align_bytes),
-            slots: status.map_or(0, |status| status.slots[at]),
-            free: status.map_or(0, |status| status.free[at]),
-            failed: !status.is_some_and(is_usable),
+            slots: space.map_or(0, |space| space.slots[at]),
+            free: space.map_or(0, |space| space.free[at]),
+            failed: !space.is_some_and(is_usable),
         }
     }
 
@@ -330,21 +338,38 @@ impl Store {
             btree_map::Entry::Occupied(mut entry) => self.retire(&entry.insert(new())),
             btree_map::Entry::Vacant(entry) => _ = entry.insert(new()),
         }
-        self.leaving.update(|count| count + usize::from(state.is_leaving));
+        self.count(state, 1);
         true
     }
 
-    /// Replaces the state of `entry`. Only that of a cached entry may differ in `is_leaving`.
+    /// Replaces the state of `entry`. Only that of a cached entry may differ in `is_leaving` or `class`.
     fn set_state(&self, entry: &Entry, state: ChunkState) {
         let old = entry.state.replace(state);
-        self.leaving.update(|count| count + usize::from(state.is_leaving) - usize::from(old.is_leaving));
-        self.note_change((old.is_failing, old.is_leaving) != (state.is_failing, state.is_leaving));
+        let has_moved = (old.is_leaving, old.class) != (state.is_leaving, state.class);
+        if has_moved {
+            self.count(state, 1);
+            self.count(old, -1);
+        }
+        self.note_change(has_moved || old.is_failing != state.is_failing);
+    }
+
+    /// Adds `change` to the counts that include a chunk with `state`.
+    fn count(&self, state: ChunkState, change: isize) {
+        let add = |count: usize| count.checked_add_signed(change).expect("each cached chunk is counted");
+        if state.is_leaving {
+            self.leaving.update(add);
+        }
+        let mut by_class = self.by_class.borrow_mut();
+        match add(by_class.get(&state.class).copied().unwrap_or(0)) {
+            0 => by_class.remove(&state.class),
+            count => by_class.insert(state.class, count),
+        };
     }
 
     /// Records that `entry` has left the cache.
     fn retire(&self, entry: &Entry) {
         entry.is_deleted.set(true);
-        self.leaving.update(|count| count - usize::from(entry.state.get().is_leaving));
+        self.count(entry.state.get(), -1);
     }
 
     /// Records that the pool does not list chunk `id`. While a device of another node is missing the chunk stays, as a
@@ -354,7 +379,8 @@ impl Store {
         if inventory == Inventory::Complete || self.link.is_local() {
             self.remove(id);
         } else if let Some(entry) = self.chunks.borrow().get(&id) {
-            self.set_state(entry, ChunkState { is_failing: true, is_leaving: false, ..entry.state.get() });
+            let (class, old) = (self.class.get(), entry.state.get());
+            self.set_state(entry, ChunkState { is_failing: true, is_leaving: false, class, ..old });
         }
     }
 
@@ -404,7 +430,8 @@ impl Store {
             self.reserved_segments.set(segments);
         }
         let (lane, epoch, ordinals) = (self.lane, self.epoch.get(), self.ordinals.get());
-        let request = PoolRequest::Reserve { lane, epoch, segments, force, ordinals };
+        let request =
+            PoolRequest::Reserve { lane, epoch, segments, force, ordinals, class: self.class.get() };
         self.request(request, move |store, response| match response.map_err(|_| 0_u32)?.0 {
             PoolReply { detail: Detail::Refused { segments }, .. } => Err(segments),
             PoolReply { error: None, .. } => {
@@ -424,6 +451,10 @@ impl Chunks for RemoteStore {
         self.0.chunk_bytes.map_or(info, |bytes| info.for_lane(bytes))
     }
 
+    fn set_class(&self, class: DeviceClass) {
+        self.0.note_change(self.0.class.replace(class) != class);
+    }
+
     fn is_local(&self) -> bool {
         self.0.link.is_local()
     }
@@ -431,7 +462,8 @@ impl Chunks for RemoteStore {
     fn can_hold(&self, existing: u64) -> bool {
         self.0
             .status()
-            .is_some_and(|status| self.0.ordinals.get().has_device(status.writable_devices.into(), existing))
+            .and_then(|_| self.0.link.space(self.0.class.get()))
+            .is_some_and(|space| self.0.ordinals.get().has_device(space.writable_devices.into(), existing))
     }
 
     fn set_ordinals(&self, ordinals: &[Ordinals]) {
@@ -439,7 +471,10 @@ impl Chunks for RemoteStore {
     }
 
     fn device_count(&self) -> usize {
-        self.0.status().map_or(0, |status| status.writable_devices.into())
+        self.0
+            .status()
+            .and_then(|_| self.0.link.space(self.0.class.get()))
+            .map_or(0, |space| space.writable_devices.into())
     }
 
     fn announce_repair(&self, lane: LaneId, rank: RepairRank) -> impl Future<Output = bool> + 'static {
@@ -459,12 +494,12 @@ impl Chunks for RemoteStore {
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
         let (store, (before, _)) = (Rc::clone(&self.0), self.0.gc.completed.get());
+        let request = PoolRequest::Gc { lane, class: store.class.get() };
         let has_reclaimed =
             |response: Response| response.is_ok_and(|(reply, _)| reply.detail == Detail::Reclaimed);
-        let own =
-            self.is_local().then(|| store.request(PoolRequest::Gc { lane }, move |_, it| has_reclaimed(it)));
+        let own = self.is_local().then(|| store.request(request, move |_, it| has_reclaimed(it)));
         if own.is_none() && !store.gc.is_running.replace(true) {
-            drop(store.request(PoolRequest::Gc { lane }, move |store, response| {
+            drop(store.request(request, move |store, response| {
                 store.gc.completed.set((before + 1, has_reclaimed(response)));
                 store.gc.is_running.set(false);
                 store.gc.ended.notify();
@@ -547,7 +582,8 @@ impl Chunks for RemoteStore {
     }
 
     fn has_leaving_chunks(&self, lane: LaneId) -> bool {
-        lane == self.0.lane && self.0.leaving.get() > 0
+        let has_other_class = || self.0.by_class.borrow().keys().any(|it| !self.0.class.get().includes(*it));
+        lane == self.0.lane && (self.0.leaving.get() > 0 || has_other_class())
     }
 
     fn revision(&self, _: LaneKey) -> u64 {
@@ -631,7 +667,8 @@ impl RemoteChunk {
             entry.is_locating.set(false);
             let state = *response.ok()?.0.chunks.first()?;
             if state.stat == entry.state.get().stat {
-                store.set_state(&entry, ChunkState { is_leaving: entry.state.get().is_leaving, ..state });
+                let ChunkState { is_leaving, class, .. } = entry.state.get();
+                store.set_state(&entry, ChunkState { is_leaving, class, ..state });
             }
             Some(state)
         })
@@ -667,7 +704,8 @@ impl Chunk for RemoteChunk {
     }
 
     fn is_leaving(&self) -> bool {
-        self.state().is_leaving
+        let state = self.state();
+        state.is_leaving || !self.store.class.get().includes(state.class)
     }
 
     fn secret(&self) -> SegmentSecret {

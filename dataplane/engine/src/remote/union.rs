@@ -17,7 +17,7 @@ use crate::chunks::{
     Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, RepairRank, Reservation, Reserve,
     StoreError, StoreInfo, revision_of,
 };
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
+use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, GONE};
 
 /// The union of the parts of one store, one on each of its nodes. Clones refer to the same store.
@@ -85,6 +85,10 @@ impl<C: Chunks> Chunks for UnionStore<C> {
             failed: true,
         };
         self.0.first().map_or(unreachable, C::info)
+    }
+
+    fn set_class(&self, class: DeviceClass) {
+        self.0.iter().for_each(|part| part.set_class(class));
     }
 
     fn is_local(&self) -> bool {

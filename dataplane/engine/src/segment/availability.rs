@@ -156,7 +156,12 @@ impl<C: Chunks> Segments<C> {
 
     /// Sets the timeouts for the time in which all stores are `local`, and for that in which one is `remote`. Without them, the
     /// lane waits for its stores indefinitely.
-    pub(crate) fn set_timeouts(&self, clock: impl Clock + Clone + 'static, local: StoreTimeouts, remote: StoreTimeouts) {
+    pub(crate) fn set_timeouts(
+        &self,
+        clock: impl Clock + Clone + 'static,
+        local: StoreTimeouts,
+        remote: StoreTimeouts,
+    ) {
         let (lags, reader) = (Cell::new((0, clock.now())), clock.clone());
         let timeouts = Timeouts {
             config: self.by_locality(local, remote),

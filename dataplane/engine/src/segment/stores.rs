@@ -95,6 +95,7 @@ impl<C: Chunks> StoreTable<C> {
         let (mut connected, at) = (self.connected.borrow_mut(), usize::from(record.number));
         let len = connected.len().max(at + 1);
         connected.resize(len, None);
+        store.set_class(record.class);
         connected[at] = Some((store, record.joined));
         self.all.update(|all| all.with(StoreSet::single(record.number)));
     }
@@ -106,6 +107,7 @@ impl<C: Chunks> StoreTable<C> {
 
     fn set_layout(&self, layout: Layout) {
         layout.assert_valid();
+        layout.stores.iter().for_each(|record| self.get(record.number).0.set_class(record.class));
         let local: StoreSet = layout.regular().iter().filter(|at| self.get(*at).0.is_local()).collect();
         self.colocated.set(if local.len() > 1 { local } else { StoreSet::EMPTY });
         self.has_remote_store.set(layout.stores.iter().any(|it| !self.get(it.number).0.is_local()));

@@ -92,7 +92,8 @@ impl<C: Chunks> Stripes<C> {
         let (before, records) = (self.stores(), &layout.shard_stores);
         assert_eq!(records.len(), stores.len(), "each record has a store");
         let track = |(record, store): (&StoreRecord, C)| {
-            let &StoreRecord { number, joined, domain, .. } = record;
+            let &StoreRecord { number, joined, domain, class, .. } = record;
+            store.set_class(class);
             let known = before.get(number).filter(|it| it.joined == joined).cloned();
             let (confirmed, inventory, may_have_garbage) = Default::default();
             let new =

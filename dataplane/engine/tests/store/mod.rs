@@ -1,5 +1,6 @@
 //! The chunk store on the simulator's disk.
 
+mod classes;
 mod concurrent_writers;
 mod corruption;
 mod crash;

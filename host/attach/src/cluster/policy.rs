@@ -44,6 +44,7 @@ impl Cluster {
         self.on_one_node(|client| {
             let group = client.group(&volume.group)?;
             check_backup(client, &group.labels, &options)?;
+            let (class, node_selector) = options.devices();
             let request = UpdateGroupRequest {
                 compression: options.compression.filter(|wanted| *wanted != group.compression),
                 replicas: options.replicas.filter(|it| *it != group.replicas || group.erasure_code.is_some()),
@@ -52,6 +53,9 @@ impl Cluster {
                     .clone()
                     .filter(|it| group.erasure_code.as_ref() != Some(it)),
                 failure_domain: options.failure_domain.clone().filter(|it| *it != group.failure_domain),
+                class: class.filter(|it| group.class.as_ref() != Some(it)),
+                node_selector: node_selector.filter(|it| group.node_selector.as_ref() != Some(it)),
+                any_node: options.node_selector == Some(None) && group.node_selector.is_some(),
                 dedup: options.dedup.clone().filter(|it| group.dedup.as_ref() != Some(it)),
                 labels: options
                     .labels

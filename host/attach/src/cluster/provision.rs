@@ -261,6 +261,7 @@ impl Creation<'_> {
         } = self.options.clone();
         labels.remove(BACKUP_LABEL);
         let (name, preferred_node) = (name.to_owned(), self.preferred_node.map(str::to_owned));
+        let (class, node_selector) = self.options.devices();
         let created = match snapshot {
             Some(from) => self.client.create_clone(&CloneVolumeRequest {
                 read_only: false,
@@ -272,6 +273,8 @@ impl Creation<'_> {
                 dedup,
                 encrypt,
                 failure_domain,
+                class,
+                node_selector,
                 node: None,
                 labels,
                 preferred_node,
@@ -287,6 +290,8 @@ impl Creation<'_> {
                 erasure_code,
                 min_replicas: None,
                 failure_domain,
+                class,
+                node_selector,
                 lanes: None,
                 dedup,
                 encrypt,
@@ -305,8 +310,17 @@ impl Creation<'_> {
             wanted.is_some() && *wanted != actual
         }
         let options = self.options;
-        let GroupView { replicas, erasure_code, compression, dedup, failure_domain, .. } =
-            self.client.group(&volume.group)?;
+        let GroupView {
+            replicas,
+            erasure_code,
+            compression,
+            dedup,
+            failure_domain,
+            class,
+            node_selector,
+            ..
+        } = self.client.group(&volume.group)?;
+        let (wanted_class, wanted_selector) = options.devices();
         let source = options.snapshot.as_deref().and_then(|source| source.split('/').next());
         let origin = volume.cloned_from().map(|origin| origin.trim_end_matches(" (deleted)"));
         let differences = [
@@ -318,6 +332,8 @@ impl Creation<'_> {
             ("dedup domain", differs(&options.dedup, dedup)),
             ("encryption setting", options.encrypt && !volume.encrypted),
             ("failure domain", differs(&options.failure_domain, Some(failure_domain))),
+            ("device class", differs(&wanted_class, class)),
+            ("node selector", options.node_selector.is_some() && wanted_selector != node_selector),
             ("source", differs(&source, origin)),
             (
                 "owner",

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use ashlar_api::{MemberView, StatusView, VolumeView, usable_bytes};
 use ashlar_attach::{Cluster, KeyKind, KeySeed, NodeId, Owner, Takeover, VolumeLocks};
-use ashlar_state::{ChargeRate, DEVICES_MAX, ErasureCode};
+use ashlar_state::{ChargeRate, DEVICES_MAX, DeviceClass, ErasureCode};
 use uuid::Uuid;
 
 use crate::error::{Error, Result, lock};
@@ -194,7 +194,7 @@ impl Controller {
         })
     }
 
-    /// Estimates how much data fits into the pool with the requested redundancy, and into the project's quota.
+    /// Estimates how much data fits into the requested class and nodes with the requested redundancy, and into the project's quota.
     pub(crate) fn get_capacity(&self, request: GetCapacityRequest) -> Result<GetCapacityResponse> {
         let options = volume_options(&request.parameters)?;
         // Kubernetes sends a capability with the access mode UNKNOWN.
@@ -206,19 +206,36 @@ impl Controller {
             return Ok(GetCapacityResponse { available_capacity: 0 });
         }
         let StatusView { capacity, nodes, .. } = self.cluster.call(|client| client.status())?;
-        let free = nodes.iter().filter_map(|node| Some((node, *capacity.node_free_bytes.get(&node.name)?)));
+        let class = options.class.or(DeviceClass::parse(&capacity.default_class).ok()).unwrap_or_default();
+        let Some(capacity) = capacity.classes.get(class.as_str()) else {
+            return Ok(GetCapacityResponse { available_capacity: 0 });
+        };
+        let selector = options.node_selector.flatten();
+        let selected =
+            nodes.iter().filter(|node| selector.as_ref().is_none_or(|it| it.matches_labels(&node.labels)));
+        let free = selected.filter_map(|node| Some((node, *capacity.node_free_bytes.get(&node.name)?)));
         let code = options.erasure_code.and_then(|it| ErasureCode::parse(&it).ok());
         let layout =
             code.map(|it| (it.data(), it.shards())).or(options.replicas.map(|replicas| (1, replicas)));
         let default_domain = if capacity.default_replicas > 1 { "node" } else { "device" };
         let available_bytes = match options.failure_domain.as_deref().unwrap_or(default_domain) {
-            domain if domain == default_domain && layout.is_none() => capacity.usable_free_bytes.unwrap_or(0),
+            domain if domain == default_domain && layout.is_none() && selector.is_none() => {
+                capacity.usable_free_bytes.unwrap_or(0)
+            }
             "device" => {
                 // A project cannot list the devices, so those of a node count as equally full.
                 let (data, width) = layout.unwrap_or((1, 1));
                 let on_node = |(node, bytes): (&MemberView, u64)| {
+                    let is_member =
+                        |name: &str| DeviceClass::parse(name).is_ok_and(|own| class.includes(own));
+                    let devices: u64 = node
+                        .classes
+                        .iter()
+                        .filter(|(name, _)| is_member(name))
+                        .map(|(_, it)| it.devices)
+                        .sum();
                     usable_bytes(
-                        &vec![bytes / node.devices.max(1); DEVICES_MAX.min(node.devices as usize)],
+                        &vec![bytes / devices.max(1); DEVICES_MAX.min(devices as usize)],
                         data,
                         width,
                     )
@@ -234,8 +251,10 @@ impl Controller {
                     }
                 }
                 let free_bytes: Vec<_> = domains.into_values().collect();
-                let (data, width) =
-                    layout.unwrap_or((1, free_bytes.len().min(capacity.default_replicas.into()) as u8));
+                // Few matching nodes lower the default replica count, but not to a single copy.
+                let fewest = if selector.is_some() { capacity.default_replicas.min(2) } else { 0 };
+                let replicas = free_bytes.len().clamp(fewest.into(), capacity.default_replicas.into());
+                let (data, width) = layout.unwrap_or((1, replicas as u8));
                 usable_bytes(&free_bytes, data, width)
             }
         };

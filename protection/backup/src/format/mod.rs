@@ -6,8 +6,8 @@ mod index;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_state::{
-    Compression, ErasureCode, FailureDomain, GroupId, Labels, Name, QosLimits, ScheduleId, VOLUME_BYTES_MAX,
-    VolumeName,
+    Compression, DeviceClass, ErasureCode, FailureDomain, GroupId, Labels, Name, NodeSelector, QosLimits,
+    ScheduleId, VOLUME_BYTES_MAX, VolumeName,
 };
 use object_store::path::Path;
 use serde::{Deserialize, Serialize};
@@ -130,6 +130,10 @@ pub(crate) struct Layout {
     /// `None` for the default of 2 replicas, which is no number.
     pub min_replicas: Option<u8>,
     pub failure_domain: FailureDomain,
+    #[serde(default)]
+    pub class: DeviceClass,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_selector: Option<NodeSelector>,
     pub lanes: u8,
     pub dedup: Option<Name>,
 }

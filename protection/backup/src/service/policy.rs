@@ -16,6 +16,8 @@ pub(super) fn layout_of(group: &Group) -> Layout {
         erasure_code: policy.erasure_code,
         min_replicas: (!policy.avoids_single_copy).then_some(policy.min_replicas),
         failure_domain: group.failure_domain.clone(),
+        class: group.class,
+        node_selector: group.node_selector.clone(),
         lanes: policy.lanes,
         dedup: group.dedup.as_ref().map(|role| role.domain().clone()),
     }
@@ -96,6 +98,11 @@ impl Blueprint {
             erasure_code,
             min_replicas: options.min_replicas.or(unchanged.and_then(|it| it.min_replicas)),
             failure_domain,
+            class: options.class.or(layout.map(|it| it.class)),
+            node_selector: options
+                .node_selector
+                .clone()
+                .or_else(|| layout.filter(|_| !options.any_node)?.node_selector.clone()),
             lanes: layout.map(|it| it.lanes).or((!may_stripe).then_some(1)),
             dedup: dedup.map(DedupRole::Participant),
             encrypt,
@@ -131,6 +138,12 @@ impl Blueprint {
         );
         settings.extend(
             new.failure_domain.as_ref().map(|it| format!("the failure domain {it} (--failure-domain)")),
+        );
+        settings.extend(new.class.map(|class| format!("the device class {class} (--class)")));
+        settings.extend(
+            new.node_selector
+                .as_ref()
+                .map(|it| format!("the node selector {it} (--node-selector or --any-node)")),
         );
         settings
             .extend(new.dedup.as_ref().map(|it| format!("the dedup domain {} (--no-dedup)", it.domain())));

@@ -19,6 +19,8 @@ fn restored(to: &str, options: RestoreOptions) -> NewVolume {
         erasure_code: None,
         min_replicas: Some(3),
         failure_domain: FailureDomain::Node,
+        class: ashlar_state::DeviceClass::HDD,
+        node_selector: "zone=a".parse().ok(),
         lanes: 2,
         dedup: Some(name("pool")),
     });
@@ -39,11 +41,14 @@ fn restore_keeps_each_setting_unless_an_option_changes_it() {
         (Some(FailureDomain::Node), Backing::Log { thick: true })
     );
     assert_eq!((same.limits.iops_max, same.dedup.is_some(), same.labels.iter().count()), (Some(7), true, 2));
+    assert_eq!((same.class, same.node_selector), ("hdd".parse().ok(), "zone=a".parse().ok()));
 
     let erasure_code = ErasureCode::parse("2+1").ok();
     let options = RestoreOptions {
         erasure_code,
         thick: Some(false),
+        class: "nvme".parse().ok(),
+        any_node: true,
         no_dedup: true,
         no_limits: true,
         no_labels: true,
@@ -56,6 +61,7 @@ fn restore_keeps_each_setting_unless_an_option_changes_it() {
         (other.backing, other.limits, other.dedup),
         (Backing::Log { thick: false }, QosLimits::default(), None)
     );
+    assert_eq!((other.class, other.node_selector), ("nvme".parse().ok(), None));
     assert_eq!(other.labels, labels(&[("tier", "test")]));
 }
 

@@ -57,6 +57,15 @@ struct PolicyArgs {
     /// Failure domain: device, node, or a node label such as rack
     #[arg(long, value_name = "DOMAIN")]
     failure_domain: Option<String>,
+    /// Device class, such as nvme, flash or hdd
+    #[arg(long)]
+    class: Option<String>,
+    /// Store the new group only on nodes whose labels match, such as zone=a
+    #[arg(long, value_name = "SELECTOR")]
+    node_selector: Option<String>,
+    /// Omit the original node selector
+    #[arg(long, conflicts_with = "node_selector")]
+    any_node: bool,
     /// Compression
     #[arg(long, value_name = "ALGORITHM", value_parser = group::compression_parser())]
     compress: Option<Compression>,
@@ -129,6 +138,9 @@ impl Restore {
             erasure_code: policy.ec,
             min_replicas: policy.min_replicas,
             failure_domain: policy.failure_domain,
+            class: policy.class,
+            node_selector: policy.node_selector,
+            any_node: policy.any_node,
             compression: policy.compress,
             thick: (policy.thick || policy.thin).then_some(policy.thick),
             no_dedup: policy.no_dedup,

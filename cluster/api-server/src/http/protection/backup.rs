@@ -11,8 +11,9 @@ use ashlar_backup::views::{repository_list, repository_view};
 use ashlar_backup::{LATEST, Repository, check_shared};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{
-    self as state, Action, ApiError, ApiErrorKind, BackupAction, BackupSchedule, BackupTask, ErasureCode,
-    FailureDomain, Labels, Name, RestoreOptions, Retention, ScheduleId, Selector, SnapshotName,
+    self as state, Action, ApiError, ApiErrorKind, BackupAction, BackupSchedule, BackupTask, DeviceClass,
+    ErasureCode, FailureDomain, Labels, Name, NodeSelector, RestoreOptions, Retention, ScheduleId, Selector,
+    SnapshotName,
 };
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -393,6 +394,9 @@ async fn resolve(
             erasure_code,
             min_replicas,
             failure_domain,
+            class,
+            node_selector,
+            any_node,
             compression,
             thick,
             no_dedup,
@@ -407,6 +411,9 @@ async fn resolve(
                 erasure_code: optional(erasure_code.as_deref(), ErasureCode::parse, what)?,
                 min_replicas,
                 failure_domain: optional(failure_domain.as_deref(), FailureDomain::parse, what)?,
+                class: optional(class.as_deref(), DeviceClass::parse, what)?,
+                node_selector: optional(node_selector.as_deref(), NodeSelector::parse, what)?,
+                any_node,
                 compression,
                 encrypt,
                 thick,

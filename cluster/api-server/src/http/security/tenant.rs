@@ -55,8 +55,10 @@ pub const PLAIN_PARAMETERS: &[&str] = &[
 /// Those that end in `node` or `nodes` are among them.
 const PLAIN_FIELDS: &[&str] = &[
     "chap",
+    "class",
     "code",
     "compression",
+    "default_class",
     "effect",
     "failure_domain",
     "health",
@@ -64,6 +66,7 @@ const PLAIN_FIELDS: &[&str] = &[
     "labels",
     "leader",
     "name",
+    "node_selector",
     "owner",
     "phase",
     "pinned",

@@ -119,6 +119,14 @@ definitions! {
      volumes.",
     remedy "Repair the disk if it reports errors. Then have the host write the affected blocks again." [];
 
+    GROUP_MISPLACED = "group_misplaced", Warning, Group,
+    "A group has data on a node that lacks devices of the group's class, or does not match its node selector. That follows \
+     a change of the class, the selector, a node's labels or a device's class. The data keeps all its replicas, and the \
+     finding ends when the data has moved.",
+    remedy "If the data cannot move, give further nodes the labels, or devices of the class with free space." [],
+    remedy "Or let the group use all devices of all nodes."
+        ["ashlar group set {group} --class any --any-node"];
+
     BLOCK_STORE_LESS_REDUNDANT = "block_store_less_redundant", Warning, Group,
     "A group is not deduplicated, because the block store of its dedup domain does not survive all failures \
      that the group survives. Ashlar raises the replica count of the block store by itself, but cannot \

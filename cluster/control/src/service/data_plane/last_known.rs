@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use uuid::Uuid;
 
-use crate::service::LiveStorage;
+use crate::service::{LiveStorage, PoolSpace};
 use ashlar_api::{DeviceSpaceView, LastKnownDeviceSpaceView, LastKnownSpaceView, SpaceView};
-use ashlar_state::{Device, Group, GroupId, NodeId, State, Volume, VolumeId};
+use ashlar_state::{Device, DeviceClass, Group, GroupId, NodeId, State, Volume, VolumeId};
 
 /// Figures, each with the time of its report in milliseconds since 1970 UTC.
 type Timed<K, V> = BTreeMap<K, (V, u64)>;
@@ -20,7 +20,7 @@ struct Figures {
     volumes: Timed<VolumeId, SpaceView>,
     groups: Timed<GroupId, SpaceView>,
     devices: Timed<Uuid, DeviceSpaceView>,
-    free_bytes: Timed<NodeId, u64>,
+    classes: Timed<NodeId, BTreeMap<DeviceClass, PoolSpace>>,
     recorded_ms: u64,
 }
 
@@ -47,7 +47,7 @@ impl SpaceHistory {
             devices: merge(&figures.devices, &new.devices, now_ms, |id| {
                 state.devices().all().contains_key(id)
             }),
-            free_bytes: merge(&figures.free_bytes, &new.free_bytes, now_ms, |id| {
+            classes: merge(&figures.classes, &new.classes, now_ms, |id| {
                 state.membership().nodes().contains_key(id)
             }),
             recorded_ms: now_ms,
@@ -67,15 +67,15 @@ impl SpaceHistory {
     }
 }
 
-fn merge<K: Ord + Copy, V: Copy>(
+fn merge<K: Ord + Copy, V: Clone>(
     old: &Timed<K, V>,
     new: &BTreeMap<K, V>,
     now_ms: u64,
     exists: impl Fn(&K) -> bool,
 ) -> Timed<K, V> {
     let retained = old.iter().filter(|(key, _)| !new.contains_key(*key) && exists(key));
-    let new = new.iter().map(|(key, value)| (*key, (*value, now_ms)));
-    retained.map(|(key, value)| (*key, *value)).chain(new).collect()
+    let new = new.iter().map(|(key, value)| (*key, (value.clone(), now_ms)));
+    retained.map(|(key, value)| (*key, value.clone())).chain(new).collect()
 }
 
 /// Returns when the lease of `node` ended, if it has none and the event log tells.
@@ -99,8 +99,8 @@ pub struct LastKnown {
 }
 
 impl LastKnown {
-    fn recall<K: Ord, V: Copy>(&self, figures: &Timed<K, V>, key: &K) -> Option<(V, u64)> {
-        figures.get(key).map(|(value, time_ms)| (*value, self.now_ms.saturating_sub(*time_ms)))
+    fn recall<K: Ord, V: Clone>(&self, figures: &Timed<K, V>, key: &K) -> Option<(V, u64)> {
+        figures.get(key).map(|(value, time_ms)| (value.clone(), self.now_ms.saturating_sub(*time_ms)))
     }
 
     /// Returns the age of the control state's figures about `node`, which keeps them current while it has a lease.
@@ -150,12 +150,17 @@ impl LastKnown {
             .then_some(LastKnownDeviceSpaceView { age_ms, space })
     }
 
-    /// Returns the free bytes of `node`, whether or not a report has them, and their age.
-    pub(in crate::service) fn free_bytes(&self, state: &State, node: NodeId) -> (u64, Option<u64>) {
-        if let Some((bytes, age_ms)) = self.recall(&self.figures.free_bytes, &node) {
-            return (bytes, Some(age_ms));
+    /// Returns the free bytes of `class` on `node`, whether or not a report has them, and their age.
+    pub(in crate::service) fn free_bytes(
+        &self,
+        state: &State,
+        node: NodeId,
+        class: DeviceClass,
+    ) -> (u64, Option<u64>) {
+        if let Some((classes, age_ms)) = self.recall(&self.figures.classes, &node) {
+            return (classes.get(&class).map_or(0, |pool| pool.free_bytes), Some(age_ms));
         }
-        let load = state.placer().node_load(node);
+        let load = state.placer().class_load(node, class);
         let data_bytes = load.bytes.saturating_add(load.draining_bytes);
         (load.capacity_bytes.saturating_sub(data_bytes), self.state_age_ms(node))
     }

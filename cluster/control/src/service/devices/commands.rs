@@ -48,6 +48,8 @@ impl ControlHandle {
         request: &ReplaceDeviceRequest,
     ) -> Result<ReplacementView, ApiError> {
         let what = format!("replace device {old}");
+        let class =
+            super::parse_class(request.class.as_deref()).map_err(|reason| reason.into_error(&what))?;
         let Plan { node, is_added, mut view } =
             self.plan_replacement(old, request).await.map_err(|reason| reason.into_error(&what))?;
         if request.dry_run {
@@ -63,6 +65,7 @@ impl ControlHandle {
                 id: new_id,
                 path: view.new_path.clone(),
                 size_bytes: request.size_bytes,
+                class,
                 force: request.force,
                 identity: DiskIdentity::default(),
                 secret_hash: None,

@@ -96,7 +96,9 @@ impl ControlHandle {
         node: NodeId,
         request: AddDeviceRequest,
     ) -> Result<(Uuid, Arc<State>), ApiError> {
-        let AddDeviceRequest { path, size_bytes, force, accept_loss, node: _ } = request;
+        let AddDeviceRequest { path, size_bytes, force, accept_loss, class, node: _ } = request;
+        let class = super::parse_class(class.as_deref())
+            .map_err(|reason| reason.into_error(format!("add device {path}")))?;
         // Reading a controller resets it, and a copy can only take the place of a faulty device.
         if force || self.has_faulty_device().await {
             let hint = match force {
@@ -109,7 +111,7 @@ impl ControlHandle {
             loss.and_then(|loss| check_accepted(&loss, accept_loss, hint))
                 .map_err(|reason| reason.into_error(format!("add device {path}")))?;
         }
-        self.add_device_on(Some(node), path, size_bytes, force).await
+        self.add_device_on(Some(node), path, size_bytes, class, force).await
     }
 
     async fn has_faulty_device(&self) -> bool {

@@ -12,7 +12,8 @@ use uuid::Uuid;
 pub use self::names::find_device;
 use super::{ControlHandle, DiskContents, Presence, Scope, Storage};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Device, DeviceState, DiskIdentity, NewDevice, NodeReport, State,
+    Action, ApiError, ApiErrorKind, Device, DeviceClass, DeviceState, DiskIdentity, NewDevice, NodeReport,
+    State,
 };
 
 /// Marks `device` as failed if its disk is missing, rejects writes or cannot be drained, and returns it in that case. Closes
@@ -48,6 +49,7 @@ pub(super) async fn add(
     new_id: Uuid,
     path: String,
     size_bytes: Option<u64>,
+    class: Option<DeviceClass>,
     force: bool,
 ) -> Result<Uuid, ApiError> {
     let state = control.state();
@@ -97,6 +99,7 @@ pub(super) async fn add(
                     id,
                     path,
                     size_bytes,
+                    class,
                     force,
                     identity,
                     secret_hash: None,
@@ -105,7 +108,20 @@ pub(super) async fn add(
             )
         }
     };
-    control.submit(action).await.map(|_| id)
+    let state = control.submit(action).await?.state;
+    if let Some(class) =
+        class.filter(|class| state.devices().all().get(&id).is_some_and(|it| it.class != *class))
+    {
+        control.submit(Action::SetDeviceClass { device: id, class }).await?;
+    }
+    Ok(id)
+}
+
+/// Parses the class of a request for a device.
+fn parse_class(text: Option<&str>) -> Result<Option<DeviceClass>, ashlar_state::Reason> {
+    text.map(DeviceClass::parse)
+        .transpose()
+        .map_err(|error| ashlar_state::Reason::new(ApiErrorKind::Invalid, error.to_string()))
 }
 
 /// Checks that the node of `device` is not using it. Otherwise the disk at `path` is a copy, which may be outdated.

@@ -706,20 +706,21 @@ impl ControlHandle {
         size_bytes: Option<u64>,
         force: bool,
     ) -> Result<(Uuid, Arc<State>), ApiError> {
-        self.add_device_on(None, path, size_bytes, force).await
+        self.add_device_on(None, path, size_bytes, None, force).await
     }
 
-    /// Like [`ControlHandle::add_device`], for a disk of `node`. `None` is this node.
+    /// Like [`ControlHandle::add_device`], for a disk of `node` and with a `class`. `None` is this node.
     pub async fn add_device_on(
         &self,
         node: Option<NodeId>,
         path: String,
         size_bytes: Option<u64>,
+        class: Option<ashlar_state::DeviceClass>,
         force: bool,
     ) -> Result<(Uuid, Arc<State>), ApiError> {
         let (node, request) = (node.unwrap_or(self.state().local_node()), format!("add device {path}"));
         let added =
-            self.change_device(node, Request::AddDevice { path, size_bytes, force }, &request).await?;
+            self.change_device(node, Request::AddDevice { path, size_bytes, class, force }, &request).await?;
         let state = self.state();
         if node != state.local_node() {
             self.log_request(

@@ -58,6 +58,7 @@ pub(in crate::service) fn fault_findings(
     faults.add_dependents();
     faults.add_degraded_groups();
     faults.add_volumes();
+    faults.add_misplaced_groups();
     faults.add_symptoms(symptoms);
     let mut findings = faults.findings;
     findings.extend(status.and_then(|status| nodes::stalled_quorum_finding(state, live, status)));
@@ -261,9 +262,18 @@ impl<'a> Faults<'a> {
                 is_claimed = true;
                 self.add_cause(finding, consequences);
             }
-            if !is_claimed && devices().next().is_none() && state.catalog().stored_group_count(node) > 0 {
+            let lacking = state
+                .catalog()
+                .store_classes(node)
+                .find(|class| !devices().any(|it| class.includes(it.class)));
+            let has_none = devices().next().is_none() && state.catalog().stored_group_count(node) > 0;
+            if !is_claimed && (has_none || lacking.is_some()) {
+                let of_class = lacking
+                    .filter(|_| !has_none)
+                    .map(|class| format!(" of class {class}"))
+                    .unwrap_or_default();
                 let name = state.membership().node_name(node);
-                let cause = format!("Node {name} has no device for its replicas.");
+                let cause = format!("Node {name} has no device{of_class} for its replicas.");
                 let consequences = self.claim(&[node], true);
                 self.add_cause(Finding::new(&cluster::NODE_WITHOUT_DEVICES, name, cause), consequences);
             }
@@ -273,8 +283,10 @@ impl<'a> Faults<'a> {
     fn add_space(&mut self, symptoms: &mut BTreeMap<IoSymptom, Vec<&Volume>>) {
         let Self { state, live, .. } = *self;
         for (node, mut finding) in space_findings(state, live) {
+            let class = live.storage.pools[&node].class;
             let is_stored_here = |it: &mut &Volume| {
-                it.backing.is_log() && state.catalog().groups()[&it.group()].is_stored_on(node)
+                let group = &state.catalog().groups()[&it.group()];
+                it.backing.is_log() && group.is_stored_on(node) && group.class_on(node).overlaps(class)
             };
             let failing: Vec<_> =
                 symptoms.entry(IoSymptom::NoSpace).or_default().extract_if(.., is_stored_here).collect();
@@ -283,7 +295,7 @@ impl<'a> Faults<'a> {
                 finding = finding.at_least(Severity::Unavailable).impact(impact);
             }
             let mut consequences = Consequences::default();
-            if live.storage.free_bytes.get(&node).is_some_and(|bytes| *bytes < FULL_BYTES) {
+            if live.storage.free_bytes(node, class).is_some_and(|bytes| bytes < FULL_BYTES) {
                 let affected = self.affected.clone();
                 let blocked = self.blocked.clone();
                 consequences = self.claim(&[node], true);
@@ -292,6 +304,20 @@ impl<'a> Faults<'a> {
             }
             self.add_cause(finding, consequences);
         }
+    }
+
+    fn add_misplaced_groups(&mut self) {
+        let mut groups = self.state.catalog().misplaced_groups();
+        let Some(finding) =
+            groups.next().and_then(|(name, group)| super::groups::misplaced_finding(self.state, name, group))
+        else {
+            return;
+        };
+        self.findings.push(with_others(
+            finding,
+            "group",
+            Vec::from_iter(groups.map(|(name, _)| name)).into_iter(),
+        ));
     }
 
     fn add_unavailable_groups(&mut self) {

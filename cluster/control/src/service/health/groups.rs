@@ -1,5 +1,7 @@
 //! The findings about one group or volume. They describe its state; `causes` relates that state to nodes and devices.
 
+use std::collections::BTreeSet;
+
 use super::dependencies::{dependency_findings, weak_base_finding};
 use super::redundancy::{Outage, Redundancy};
 use super::symptoms::io_finding;
@@ -20,6 +22,7 @@ pub(in crate::service) fn group_findings(
     findings.extend(live.storage.unreadable.get(&group.id).and_then(|fault| damage_finding(name, fault)));
     findings.dedup_by(|a, b| a.code == b.code);
     findings.extend(undersized_finding(state, live, name, group));
+    findings.extend(misplaced_finding(state, name, group));
     findings.extend(dependency_findings(state, live, name));
     findings.extend(state.catalog().volumes_of(name).flat_map(|volume| volume_findings(state, live, volume)));
     bound_findings(&mut findings, &mut Vec::new());
@@ -195,11 +198,26 @@ pub(super) fn degraded_finding(live: &Live, name: &Name, group: &Group) -> Findi
     }
 }
 
+/// Returns a finding if the group has data on a node that does not suit its class or its node selector.
+pub(super) fn misplaced_finding(state: &State, name: &Name, group: &Group) -> Option<Finding> {
+    let nodes: BTreeSet<_> = group.misplaced_stores().map(|store| store.node).collect();
+    let nodes = (!nodes.is_empty()).then(|| super::nodes::node_listing(state, &nodes))?;
+    let cause = format!("Group {name} is for {}, but still has data elsewhere, on {nodes}.", group.filter());
+    let finding = Finding::new(&data::GROUP_MISPLACED, name, cause);
+    Some(match state.placer().check_placeable(group, group.filter()) {
+        Ok(()) => finding.impact("The data moves as soon as suitable nodes have space for it."),
+        Err(shortage) => finding.impact("The data cannot move.").detail(shortage.cause),
+    })
+}
+
 /// Returns a finding if the group has written stripes with shards missing.
 pub(super) fn undersized_finding(state: &State, live: &Live, name: &Name, group: &Group) -> Option<Finding> {
     let stripes = live.storage.undersized_stripes.get(&group.id)?;
     let mut cause = format!("Group {name} has written {stripes} of its stripes with shards missing.");
-    let absent = group.shard_layout.regular().filter(|it| !super::has_usable_replicas(state, live, it.node));
+    let absent = group
+        .shard_layout
+        .regular()
+        .filter(|it| !super::has_usable_replicas(state, live, it.node, group.class_of(it)));
     let absent: Vec<_> = absent.map(|store| state.membership().node_name(store.node)).collect();
     if !absent.is_empty() {
         cause += &format!(" The shards on {} cannot be written.", listing("node", absent));

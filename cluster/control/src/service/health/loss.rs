@@ -240,7 +240,7 @@ fn reported_redundancy(live: &Live, group: &Group) -> Option<LiveRedundancy> {
 fn is_in_doubt(state: &State, live: &Live, group: &Group, node: NodeId) -> bool {
     let has_faulty_device =
         state.devices().of_node(node).any(|it| it.is_open() && live.device_fault(it).is_some());
-    !has_usable_replicas(state, live, node) || node != group.owner && has_faulty_device
+    !has_usable_replicas(state, live, node, group.class_on(node)) || node != group.owner && has_faulty_device
 }
 
 /// Returns the risk for `group` if all chunks on `node` are lost.

@@ -34,7 +34,7 @@ pub use self::single_points::sole_relays;
 pub(super) use self::upkeep::{host_findings, recovery_findings, upkeep_findings};
 use super::Live;
 use ashlar_api::Health;
-use ashlar_state::{Device, Group, Name, NodeId, State, Volume};
+use ashlar_state::{Device, DeviceClass, Group, Name, NodeId, State, Volume};
 
 /// Maximum number of names in a [`listing`].
 const NAMES_MAX: usize = 5;
@@ -70,13 +70,14 @@ fn is_faulty(live: &Live, device: &Device) -> bool {
     live.device_fault(device).is_some()
 }
 
-fn usable_devices(state: &State, live: &Live, node: NodeId) -> usize {
-    state.devices().of_node(node).filter(|device| device.is_open() && !is_faulty(live, device)).count()
+fn usable_devices(state: &State, live: &Live, node: NodeId, class: DeviceClass) -> usize {
+    let members = state.devices().of_node(node).filter(|device| class.includes(device.class));
+    members.filter(|device| device.is_open() && !is_faulty(live, device)).count()
 }
 
-/// Returns true if the replicas on `node` can be written.
-fn has_usable_replicas(state: &State, live: &Live, node: NodeId) -> bool {
-    state.membership().incarnation_of(node).is_some() && usable_devices(state, live, node) > 0
+/// Returns true if the replicas of `class` on `node` can be written.
+fn has_usable_replicas(state: &State, live: &Live, node: NodeId, class: DeviceClass) -> bool {
+    state.membership().incarnation_of(node).is_some() && usable_devices(state, live, node, class) > 0
 }
 
 /// Returns the health of a group as far as its nodes and devices tell. A group that is idle or was never
@@ -86,7 +87,7 @@ fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> H
         let redundancy = Redundancy::of(state, live, group);
         (redundancy.outage().is_none(), redundancy.is_full() && !group.is_spreading())
     } else if state.catalog().has_log_volume(name) {
-        let usable = usable_devices(state, live, group.owner);
+        let usable = usable_devices(state, live, group.owner, group.class_on(group.owner));
         (usable >= group.policy.min_replicas.into(), usable >= group.policy.width().into())
     } else {
         return Health::Ok;
@@ -113,6 +114,6 @@ fn own_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health 
 
 /// Returns true if `node` has replicas of groups that other nodes store too, but cannot write them.
 fn has_failed_replicas(state: &State, live: &Live, node: NodeId) -> bool {
-    !has_usable_replicas(state, live, node)
+    !has_usable_replicas(state, live, node, DeviceClass::ANY)
         && state.catalog().stored_groups_of(node).any(|(_, group)| !group.is_only_on(node))
 }

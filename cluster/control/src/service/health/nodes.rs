@@ -3,10 +3,11 @@
 use super::devices::device_finding;
 use super::{has_failed_replicas, listing, own_health};
 use crate::service::data_plane::duration;
+use crate::service::space::of_class;
 use crate::service::{ClusterStatus, Live};
 use ashlar_api::codes::cluster;
 use ashlar_api::{Finding, Health, Severity};
-use ashlar_state::{NodeId, State};
+use ashlar_state::{DeviceClass, Group, NodeId, State};
 
 /// Formats the first few of `nodes`, as in `nodes a, b`.
 pub(super) fn node_listing<'a>(state: &State, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
@@ -78,9 +79,12 @@ pub(in crate::service) fn outlook(state: &State, live: &Live, node: NodeId) -> O
     let groups = || state.catalog().stored_groups_of(node).map(|(_, group)| group);
     groups().next()?;
     let candidates = state.membership().nodes().values().filter(|it| !it.draining).map(|it| it.node_id);
-    let candidates: Vec<_> = candidates.filter(|it| super::has_usable_replicas(state, live, *it)).collect();
+    let candidates: Vec<_> =
+        candidates.filter(|it| super::has_usable_replicas(state, live, *it, DeviceClass::ANY)).collect();
+    let is_barred =
+        |group: &Group, node| group.is_placed_on(node) || !state.placer().suits(node, group.filter());
     let has_no_place =
-        groups().all(|group| !group.is_moving() && candidates.iter().all(|it| group.is_placed_on(*it)));
+        groups().all(|group| !group.is_moving() && candidates.iter().all(|it| is_barred(group, *it)));
     let lost = match live.healing.as_ref()?.lost_in_ms.get(&node) {
         None => return Some("No replacement of the node is scheduled.".into()),
         Some(0) => "The node counts as lost".to_owned(),
@@ -135,11 +139,12 @@ pub(super) fn membership_findings(state: &State, live: &Live) -> Vec<Finding> {
         || findings.iter().any(|it| it.is(&cluster::NODE_DRAINED))
         || state.devices().all().values().any(|device| device_finding(state, live, device).is_some())
         || live.unknown.keys().any(|node| !live.is_replaced(*node) && !state.membership().is_removed(*node));
-    if !is_explained && let Some((node, bytes)) = state.loss_shortfall() {
+    if !is_explained && let Some((node, class, bytes)) = state.loss_shortfall() {
         let name = state.membership().node_name(node);
         let cause = format!(
-            "The cluster could not heal the loss of node {name}. The nodes that could take its replicas lack {} MiB.",
-            bytes.div_ceil(1 << 20)
+            "The cluster could not heal the loss of node {name}. The nodes that could take its replicas lack {} MiB{}.",
+            bytes.div_ceil(1 << 20),
+            of_class(state, class)
         );
         findings.push(Finding::new(&cluster::NO_SPARE_CAPACITY, name, cause));
     }

@@ -40,14 +40,14 @@ impl<'a> Redundancy<'a> {
             && !storage.unavailable.contains_key(&group.id);
         let stale = if is_complete { 0 } else { state.lanes().stale_replicas(group) };
         let lacking = if is_complete { 0 } else { stale | group.usage.incomplete };
-        let usable = group
-            .layout
-            .mask_of(|it| it.role == StoreRole::Regular && has_usable_replicas(state, live, it.node));
+        let usable = group.layout.mask_of(|it| {
+            it.role == StoreRole::Regular && has_usable_replicas(state, live, it.node, group.class_of(it))
+        });
         Self { state, live, group, usable, stale, lacking, is_open }
     }
 
     fn can_use(&self, node: NodeId) -> bool {
-        has_usable_replicas(self.state, self.live, node)
+        has_usable_replicas(self.state, self.live, node, self.group.class_on(node))
     }
 
     /// Returns the stores of `copyset` that can be written.

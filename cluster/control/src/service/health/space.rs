@@ -1,11 +1,12 @@
 //! The findings about pools that are low on space.
 
-use std::cell::LazyCell;
+use std::collections::BTreeMap;
 
 use ashlar_api::{Finding, codes};
-use ashlar_state::{Device, Group, NodeId, OperationKind, State};
+use ashlar_state::{Device, DeviceClass, Group, NodeId, OperationKind, State};
 
 use super::listing;
+use crate::service::space::of_class;
 use crate::service::{IoSymptom, Live, PoolSpace};
 
 /// Deleting data is advised only if data takes at least this share of the cluster's devices, in percent.
@@ -14,10 +15,13 @@ const DATA_PERCENT_MIN: u64 = 33;
 /// Returns a finding for each node whose pool is low on space.
 pub(super) fn space_findings(state: &State, live: &Live) -> Vec<(NodeId, Finding)> {
     // This visits every group, which a cluster with enough space does not pay for.
-    let data_percent = LazyCell::new(|| data_percent(state, live));
+    let mut percents = BTreeMap::new();
     let mut findings = Vec::new();
     for (&node, pool) in live.storage.pools.iter().filter(|(_, it)| it.is_low || it.spare_bytes() == 0) {
-        let devices = || state.devices().of_node(node).filter(|device| device.is_open());
+        let (class, of_class) = (pool.class, of_class(state, pool.class));
+        let devices = || {
+            state.devices().of_node(node).filter(|device| device.is_open() && class.includes(device.class))
+        };
         let is_faulty = |device: &Device| live.device_fault(device).is_some();
         let has_faulty_device = devices().any(is_faulty);
         let waiting = if pool.spare_bytes() == 0 { waiting_work(state, node) } else { Vec::new() };
@@ -31,22 +35,19 @@ pub(super) fn space_findings(state: &State, live: &Live) -> Vec<(NodeId, Finding
             Some("A device of the node cannot be used.".to_owned())
         } else if live
             .storage
-            .free_bytes
-            .get(&node)
+            .free_bytes(node, class)
             .is_some_and(|it| it.saturating_sub(pool.free_bytes) > pool.total_bytes / 2)
         {
             Some("Each replica needs its own device, and the smaller devices are full.".to_owned())
         } else {
-            (*data_percent < DATA_PERCENT_MIN).then(|| {
-                format!(
-                    "The data of the groups that are online takes only {} % of the cluster's devices.",
-                    *data_percent
-                )
+            let percent = *percents.entry(class).or_insert_with(|| data_percent(state, live, class));
+            (percent < DATA_PERCENT_MIN).then(|| {
+                format!("The data of the groups that are online takes only {percent} % of the cluster's devices{of_class}.")
             })
         };
         let name = state.membership().node_name(node);
         let free = format!(
-            "Only {} % of the pool of node {name} is free ({} MiB).",
+            "Only {} % of the pool{of_class} of node {name} is free ({} MiB).",
             pool.free_bytes / (pool.total_bytes / 100).max(1),
             pool.free_bytes >> 20
         );
@@ -63,17 +64,22 @@ pub(super) fn space_findings(state: &State, live: &Live) -> Vec<(NodeId, Finding
     findings
 }
 
-/// Returns the share of the cluster's devices that live data takes with its redundancy, in percent.
-fn data_percent(state: &State, live: &Live) -> u64 {
+/// Returns the share of the cluster's devices of `class` that live data takes with its redundancy, in percent.
+fn data_percent(state: &State, live: &Live, class: DeviceClass) -> u64 {
     let stored = live.storage.live_bytes.iter().filter_map(|(id, bytes)| {
-        let policy = state.catalog().group_by_id(*id)?.1.policy;
+        let policy =
+            state.catalog().group_by_id(*id).filter(|(_, group)| group.class.overlaps(class))?.1.policy;
         Some(
             bytes.saturating_mul(policy.width().into())
                 / policy.erasure_code.map_or(1, |code| u64::from(code.data())),
         )
     });
-    let sizes =
-        state.devices().all().values().filter(|device| device.is_open()).map(|device| device.size_bytes);
+    let sizes = state
+        .devices()
+        .all()
+        .values()
+        .filter(|it| it.is_open() && class.includes(it.class))
+        .map(|device| device.size_bytes);
     stored.fold(0, u64::saturating_add) / (sizes.fold(0, u64::saturating_add) / 100).max(1)
 }
 

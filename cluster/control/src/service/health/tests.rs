@@ -230,7 +230,7 @@ fn a_missing_device_is_not_also_reported_as_a_lack_of_spare_capacity() {
     perform(
         &mut state,
         spare,
-        Action::Report(NodeReport::ReportUsage { capacity_bytes: Some(1), groups: Vec::new() }),
+        Action::Report(NodeReport::ReportUsage { capacity_bytes: ssd_capacity(1), groups: Vec::new() }),
     );
     let mut live = Live::default();
     assert!(status_text(&state, &live).contains("could not heal"));
@@ -559,7 +559,7 @@ fn full_pool_gives_one_finding() {
     let state = busy_cluster();
     let mut live = all_degraded(&state, IoSymptom::NoSpace);
     live.storage.pools.insert(N2, PoolSpace { total_bytes: 1 << 30, is_low: true, ..PoolSpace::default() });
-    live.storage.free_bytes = [(N2, 0)].into();
+    live.storage.classes = [(N2, Default::default())].into();
     let parts = ["pool of node n2", "25 more fail for lack of space", "25 more are degraded"];
     assert_one_finding(&state, &live, &parts);
 }

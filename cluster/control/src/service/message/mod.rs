@@ -14,7 +14,7 @@ use super::{
     PoolSpace, Scope, SnapshotRead, SnapshotSpace,
 };
 use crate::load_history::{LoadQuery, LoadSeries};
-use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, NodeId, Reason};
+use ashlar_state::{Action, ApiError, ApiErrorKind, DeviceClass, GroupId, NodeId, Reason};
 
 /// A request to one node's data plane.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -29,8 +29,9 @@ pub(super) enum Request {
     IsFit,
     Live(Scope),
     LoadSeries(LoadQuery),
-    /// Measures the pool for data that needs a copy on each of this many devices.
+    /// Measures the pool for data that needs a copy on each of this many devices of the class.
     PoolSpace {
+        class: DeviceClass,
         devices: u8,
     },
     /// Returns the fullest pool of the cluster, as the node last found it while it was the leader.
@@ -80,6 +81,7 @@ pub(super) enum Request {
     AddDevice {
         path: String,
         size_bytes: Option<u64>,
+        class: Option<DeviceClass>,
         force: bool,
     },
     SurveyDevice {

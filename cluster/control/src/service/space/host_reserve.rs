@@ -8,6 +8,7 @@ use ashlar_state::{
     ApiErrorKind, Compression, GroupId, OperationKind, OperationState, Reason, SpaceDemand, State, Volume,
 };
 
+use super::of_class;
 use crate::service::message::{Request, Response};
 use crate::service::{ControlHandle, Live, PoolSpace, Scope};
 
@@ -91,7 +92,9 @@ impl ControlHandle {
         });
         let competes = |other: &&Volume| {
             let group = group_of(other);
-            pools.iter().any(|pool| pool.nodes.iter().any(|node| group.is_stored_on(*node)))
+            pools.iter().any(|pool| {
+                pool.class.overlaps(group.class) && pool.nodes.iter().any(|node| group.is_stored_on(*node))
+            })
         };
         let others: Vec<_> = others.filter(competes).take(COMPETITORS_MAX).collect();
         let volumes = others.iter().map(|it| it.id).chain([volume.id]).collect();
@@ -136,7 +139,8 @@ impl ControlHandle {
             if node != state.local_node() {
                 state.membership().incarnation_of(node)?;
             }
-            let response = self.ask(node, Request::PoolSpace { devices: demand.devices }).await;
+            let response =
+                self.ask(node, Request::PoolSpace { class: demand.class, devices: demand.devices }).await;
             let Ok(Response::PoolSpace(Some(pool))) = response else { return None };
             spare_bytes = spare_bytes.saturating_add(pool.spare_bytes());
             total_bytes = total_bytes.saturating_add(pool.total_bytes);
@@ -154,12 +158,14 @@ fn shortage(state: &State, demand: &SpaceDemand) -> Reason {
         bytes => format!("a copy of {} MiB", bytes.div_ceil(1 << 20)),
     };
     let cause = format!(
-        "node {} has too little free space for {amount}, because the last {} % of a pool are reserved for hosts",
+        "node {} has too little free space{} for {amount}, because the last {} % of a pool are reserved for hosts",
         names.join(" or "),
+        of_class(state, demand.class),
         PoolSpace::HOST_RESERVE_PERCENT
     );
     let hint = format!(
-        "add a disk with `ashlar device add NEW_DISK --node {}`, or free space on that node",
+        "add a disk{} with `ashlar device add NEW_DISK --node {}`, or free space on that node",
+        of_class(state, demand.class),
         names[0]
     );
     Reason::new(ApiErrorKind::NoSpace, cause).hint(hint)

@@ -8,70 +8,111 @@ use std::collections::BTreeMap;
 
 use super::dedup::cluster_space;
 use super::{LastKnown, Live};
-use ashlar_api::{CapacityView, LastKnownClusterSpaceView, SpaceView, usable_bytes};
-use ashlar_state::{Device, DeviceState, NodeId, State};
+use ashlar_api::{CapacityView, ClassCapacityView, LastKnownClusterSpaceView, SpaceView, usable_bytes};
+use ashlar_state::{Device, DeviceClass, DeviceState, NodeId, State};
 
 fn active_devices<'a>(state: &'a State, live: &'a Live) -> impl Iterator<Item = &'a Device> {
     state.devices().all().values().filter(|it| it.state == DeviceState::Active && !live.is_replaced(it.node))
 }
 
-/// Returns the nodes that new replicas go to. As in the placer, a draining node counts only for lack of others.
-fn storage_nodes(state: &State, live: &Live) -> Vec<NodeId> {
-    let works = |it: &Device| it.state == DeviceState::Active && !live.storage.faults.contains_key(&it.id);
+/// Returns the words that restrict a statement to `class`, or none if that class has all devices of the cluster.
+pub(super) fn of_class(state: &State, class: DeviceClass) -> String {
+    match state.devices().classes().all(|own| class.includes(own)) {
+        true => String::new(),
+        false => format!(" of class {class}"),
+    }
+}
+
+/// Returns the nodes that new replicas of `class` go to. As in the placer, a draining node counts only for lack of others.
+fn storage_nodes(state: &State, live: &Live, class: DeviceClass) -> Vec<NodeId> {
+    let works = |it: &Device| {
+        it.state == DeviceState::Active
+            && class.includes(it.class)
+            && !live.storage.faults.contains_key(&it.id)
+    };
     let nodes = state.membership().nodes().values().filter(|node| {
         !node.removed && !live.is_replaced(node.node_id) && state.devices().of_node(node.node_id).any(works)
     });
     let mut nodes: Vec<_> = nodes.collect();
-    if nodes.iter().filter(|node| !node.draining).count() >= state.default_replica_counts().0.into() {
+    if nodes.iter().filter(|node| !node.draining).count() >= state.default_replica_counts(class).0.into() {
         nodes.retain(|node| !node.draining);
     }
     nodes.into_iter().map(|node| node.node_id).collect()
 }
 
-/// Returns the usable space of nodes with `free_bytes`. Too few of them store fewer replicas, down to the minimum.
-fn usable_on(state: &State, free_bytes: &[u64]) -> u64 {
-    let (replicas, min_replicas) = state.default_replica_counts();
+/// Returns the usable space of nodes with `free_bytes` of `class`. Too few of them store fewer replicas, down to the minimum.
+fn usable_on(state: &State, class: DeviceClass, free_bytes: &[u64]) -> u64 {
+    let (replicas, min_replicas) = state.default_replica_counts(class);
     let nodes = u8::try_from(free_bytes.len()).unwrap_or(u8::MAX);
     usable_bytes(free_bytes, 1, nodes.clamp(min_replicas, replicas))
 }
 
-/// Returns the capacity and usage of the cluster, from present figures alone.
-pub(super) fn capacity_view(state: &State, live: &Live) -> CapacityView {
-    let nodes = storage_nodes(state, live);
-    let free = nodes
-        .iter()
-        .filter_map(|node| Some((state.membership().node_name(*node), *live.storage.free_bytes.get(node)?)));
+/// Returns the capacity and usage of the devices of `class`, from present figures alone.
+fn class_view(state: &State, live: &Live, class: DeviceClass) -> ClassCapacityView {
+    let nodes = storage_nodes(state, live, class);
+    let free = nodes.iter().filter_map(|node| {
+        Some((state.membership().node_name(*node), live.storage.free_bytes(*node, class)?))
+    });
     let node_free_bytes: BTreeMap<_, _> = free.collect();
     let free_bytes: Vec<_> = node_free_bytes.values().copied().collect();
-    CapacityView {
-        // A million volumes of 1 EiB do not fit 64 bits; a sum that is off the scale reads as its end.
-        provisioned_bytes: state.catalog().total_usage().provisioned_bytes.try_into().unwrap_or(u64::MAX),
-        device_bytes: active_devices(state, live).map(|device| device.size_bytes).sum(),
-        used_bytes: active_devices(state, live)
+    let devices = || active_devices(state, live).filter(|device| class.includes(device.class));
+    ClassCapacityView {
+        device_bytes: devices().map(|device| device.size_bytes).sum(),
+        used_bytes: devices()
             .map(|device| live.storage.devices.get(&device.id).and_then(|space| space.used_bytes))
             .sum(),
-        reclaimable_bytes: live.storage.reclaimable_bytes,
         usable_free_bytes: (nodes.is_empty() || !free_bytes.is_empty())
-            .then(|| usable_on(state, &free_bytes)),
-        default_replicas: state.default_replica_counts().0,
+            .then(|| usable_on(state, class, &free_bytes)),
+        default_replicas: state.default_replica_counts(class).0,
         node_free_bytes,
     }
 }
 
-/// Returns the usable free space, with the last known figures of the nodes that `live` lacks.
-pub fn last_known_usable_bytes(state: &State, live: &Live) -> Option<u64> {
-    Some(recall_usable_bytes(state, live, live.last_known.as_ref()?, &mut Vec::new()))
+/// Returns the classes of the cluster's devices, and the composite classes that include any of them.
+pub fn available_classes(state: &State) -> impl Iterator<Item = DeviceClass> {
+    let is_used = |class: &DeviceClass| state.devices().classes().any(|own| class.includes(own));
+    state.devices().classes().chain([DeviceClass::FLASH, DeviceClass::ANY].into_iter().filter(is_used))
 }
 
-fn recall_usable_bytes(state: &State, live: &Live, last: &LastKnown, ages_ms: &mut Vec<Option<u64>>) -> u64 {
-    let free = storage_nodes(state, live).into_iter().map(|node| {
-        live.storage.free_bytes.get(&node).copied().unwrap_or_else(|| {
-            let (bytes, age_ms) = last.free_bytes(state, node);
+/// Returns the capacity and usage of the cluster, from present figures alone.
+pub(super) fn capacity_view(state: &State, live: &Live) -> CapacityView {
+    let default_class = state.placer().default_class();
+    let [all, default] = [DeviceClass::ANY, default_class].map(|class| class_view(state, live, class));
+    CapacityView {
+        // A million volumes of 1 EiB do not fit 64 bits; a sum that is off the scale reads as its end.
+        provisioned_bytes: state.catalog().total_usage().provisioned_bytes.try_into().unwrap_or(u64::MAX),
+        device_bytes: all.device_bytes,
+        used_bytes: all.used_bytes,
+        reclaimable_bytes: live.storage.reclaimable_bytes,
+        usable_free_bytes: default.usable_free_bytes,
+        default_replicas: default.default_replicas,
+        default_class: default_class.to_string(),
+        classes: available_classes(state)
+            .map(|class| (class.to_string(), class_view(state, live, class)))
+            .collect(),
+    }
+}
+
+/// Returns the usable free space of `class`, with the last known figures of the nodes that `live` lacks.
+pub fn last_known_usable_bytes(state: &State, live: &Live, class: DeviceClass) -> Option<u64> {
+    Some(recall_usable_bytes(state, live, live.last_known.as_ref()?, class, &mut Vec::new()))
+}
+
+fn recall_usable_bytes(
+    state: &State,
+    live: &Live,
+    last: &LastKnown,
+    class: DeviceClass,
+    ages_ms: &mut Vec<Option<u64>>,
+) -> u64 {
+    let free = storage_nodes(state, live, class).into_iter().map(|node| {
+        live.storage.free_bytes(node, class).unwrap_or_else(|| {
+            let (bytes, age_ms) = last.free_bytes(state, node, class);
             ages_ms.push(age_ms);
             bytes
         })
     });
-    usable_on(state, &free.collect::<Vec<_>>())
+    usable_on(state, class, &free.collect::<Vec<_>>())
 }
 
 fn recall_used_bytes(
@@ -106,7 +147,8 @@ pub(super) fn present_space(state: &State, live: &Live) -> SpaceView {
 /// Returns the space of the cluster with last known figures, or `None` if it needs none.
 pub(super) fn last_known_view(state: &State, live: &Live) -> Option<LastKnownClusterSpaceView> {
     let (last, mut ages_ms) = (live.last_known.as_ref()?, Vec::new());
-    let usable_free_bytes = Some(recall_usable_bytes(state, live, last, &mut ages_ms));
+    let usable_free_bytes =
+        Some(recall_usable_bytes(state, live, last, state.placer().default_class(), &mut ages_ms));
     let used_bytes = recall_used_bytes(state, live, last, &mut ages_ms);
     let space = cluster_space(state, &mut |group| {
         let recalled = last.group(&live.storage, group);

@@ -31,7 +31,10 @@ fn report(state: &State, free_gib: &[Option<u64>]) -> Live {
             live.set_unknown(node, format!("node {node} is unreachable"));
             continue;
         };
-        live.storage.free_bytes.insert(node, free * GIB);
+        let pool = |class| {
+            (class, crate::service::PoolSpace { class, free_bytes: free * GIB, ..Default::default() })
+        };
+        live.storage.classes.insert(node, available_classes(state).map(pool).collect());
         let used = DeviceSpaceView { used_bytes: Some(GIB), ..DeviceSpaceView::default() };
         live.storage.devices.extend(state.devices().of_node(node).map(|device| (device.id, used)));
         for (name, group) in state.catalog().groups_of(node) {
@@ -108,7 +111,7 @@ fn the_control_state_stands_in_after_a_restart() {
     perform(
         &mut state,
         N3,
-        Action::Report(NodeReport::ReportUsage { capacity_bytes: Some(15 * GIB), groups }),
+        Action::Report(NodeReport::ReportUsage { capacity_bytes: ssd_capacity(15 * GIB), groups }),
     );
     let before = state.clone();
     let events = state.end_incarnation(N3);

@@ -41,8 +41,8 @@ use ashlar_api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceV
 use ashlar_env::Env;
 use ashlar_env::timeout::within;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume, NodeId,
-    NodeReport, OperationKind, Origin, Policy, Reason, State, Tombstone, Volume, VolumeId,
+    Action, ApiError, ApiErrorKind, DeviceClass, DiskIdentity, Event, GroupId, NewClone, NewDevice,
+    NewVolume, NodeId, NodeReport, OperationKind, Origin, Policy, Reason, State, Tombstone, Volume, VolumeId,
 };
 
 /// A boxed future that stays on its reactor.
@@ -63,6 +63,8 @@ pub struct LogVolume {
     pub epoch: u64,
     /// The storage policy, if the group is created.
     pub policy: Policy,
+    /// The class of the group.
+    pub class: DeviceClass,
     /// Size in bytes, a multiple of `block_size_bytes`.
     pub size_bytes: u64,
     /// Logical block size in bytes: 512 or 4096.
@@ -180,13 +182,14 @@ pub struct LiveStorage {
     pub scrubs: BTreeMap<GroupId, ScrubView>,
     /// Bytes of garbage that compaction can reclaim.
     pub reclaimable_bytes: u64,
-    /// Free and reclaimable bytes without reserves and thick reservations, by node. Not for [`Scope::Objects`].
+    /// The space for one copy of new data, by node and class. A node lists each class in which a device accepts data, also
+    /// `flash` and `any`. Not for [`Scope::Objects`].
     ///
     /// [`Scope::Objects`]: super::Scope::Objects
-    pub free_bytes: BTreeMap<NodeId, u64>,
+    pub classes: BTreeMap<NodeId, BTreeMap<DeviceClass, PoolSpace>>,
     /// The number of known corruptions that have not been repaired, by group.
     pub corruptions: BTreeMap<GroupId, u64>,
-    /// The space of each node's pool, for the replica count that runs out of space first.
+    /// The space of each node's pool, for the class and the replica count that run out of space first.
     pub pools: BTreeMap<NodeId, PoolSpace>,
     /// Bytes that have all their replicas, but one of them on a node that it must leave, by group.
     pub moving: BTreeMap<GroupId, u64>,
@@ -202,9 +205,19 @@ pub struct LiveStorage {
     pub rebuilt_bytes: u64,
 }
 
-/// The space of one node's pool that is available to hosts.
+impl LiveStorage {
+    /// Returns the free and reclaimable bytes of `class` on `node` without reserves and thick reservations, if that node has
+    /// reported.
+    pub fn free_bytes(&self, node: NodeId, class: DeviceClass) -> Option<u64> {
+        Some(self.classes.get(&node)?.get(&class).map_or(0, |pool| pool.free_bytes))
+    }
+}
+
+/// The space of one class of a node's pool that is available to hosts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolSpace {
+    /// The class.
+    pub class: DeviceClass,
     /// The capacity, in bytes.
     pub total_bytes: u64,
     /// Free and reclaimable bytes.
@@ -422,9 +435,9 @@ pub trait Storage {
         snapshots: Vec<u64>,
     ) -> LocalBoxFuture<'_, BTreeMap<u64, SnapshotSpace>>;
 
-    /// Measures the pool for data that needs a copy on each of `devices` devices. Returns `None` if no device accepts
-    /// data. May be called at any time.
-    fn pool_space(&self, _devices: u8) -> LocalBoxFuture<'_, Option<PoolSpace>> {
+    /// Measures the pool for data that needs a copy on each of `devices` devices of `class`. Returns `None` if no such device
+    /// accepts data. May be called at any time.
+    fn pool_space(&self, _class: DeviceClass, _devices: u8) -> LocalBoxFuture<'_, Option<PoolSpace>> {
         Box::pin(async { None })
     }
 
@@ -498,6 +511,7 @@ fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
         is_lazy: is_first && !group.unwritten_lanes.is_empty(),
         epoch: group.epoch,
         policy: group.policy,
+        class: group.class,
         size_bytes: volume.size_bytes,
         block_size_bytes: volume.block_size_bytes,
         thick,

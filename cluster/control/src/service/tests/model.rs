@@ -376,7 +376,7 @@ impl Cluster {
             sleep_ms(&self.env, 50).await;
         }
         for node in first.state().membership().nodes().keys() {
-            first.add_device_on(Some(*node), "/dev/x".into(), None, false).await.unwrap();
+            first.add_device_on(Some(*node), "/dev/x".into(), None, None, false).await.unwrap();
         }
     }
 

@@ -10,13 +10,14 @@ use ashlar_api::{Finding, codes};
 use ashlar_config::{Bytes, Device};
 use ashlar_control::service::ControlHandle;
 use ashlar_env::Clock;
-use ashlar_state::{ApiError, ApiErrorKind, State};
+use ashlar_state::{Action, ApiError, ApiErrorKind, DeviceClass, State};
 use uuid::Uuid;
 
 use super::Disks;
 use super::backoff::Backoff;
 use super::locate::Locator;
 use super::probe::{Contents, Probe};
+use crate::data::engine::is_transient;
 use crate::platform::{DiskMetadata, Platform, is_pci_path};
 
 /// The size of an embedded node's file is a nonzero multiple of this.
@@ -39,6 +40,8 @@ struct Entry {
     path: String,
     /// The size of the file to create, for a `file` entry.
     size: Option<Bytes>,
+    /// The class that it sets, until its device is known to have that class.
+    class: Cell<Option<DeviceClass>>,
     /// True until the entry is known to be a device.
     is_pending: Cell<bool>,
     /// Why the last attempt to add it failed.
@@ -58,6 +61,7 @@ impl<P: Platform> ConfiguredDevices<P> {
                     Device::File { size, .. } => Some(*size),
                     Device::Path { .. } => None,
                 },
+                class: Cell::new(device.class().and_then(|class| DeviceClass::parse(class).ok())),
                 is_pending: Cell::new(true),
                 failure: RefCell::default(),
                 unsuitable: RefCell::default(),
@@ -124,6 +128,23 @@ impl<P: Platform> ConfiguredDevices<P> {
             if entry.failure.replace(Some(cause.clone())).as_ref() != Some(&cause) {
                 let separator = if hint.is_empty() { "" } else { "; " };
                 tracing::error!("device {} was not added: {cause}{separator}{hint}", entry.path);
+            }
+        }
+        self.set_classes(control).await;
+    }
+
+    /// Gives the device of each entry the class that the entry sets.
+    async fn set_classes(&self, control: &ControlHandle) {
+        for entry in self.entries.iter().filter(|entry| !entry.is_pending.get()) {
+            let (Some(class), state) = (entry.class.take(), control.state()) else { continue };
+            let known = || state.local_devices().filter(|device| device.is_open());
+            let path = self.disks.find_alias(known().map(|device| &*device.path), &entry.path).await;
+            let Some(device) = known().find(|it| Some(&*it.path) == path && it.class != class) else {
+                continue;
+            };
+            if let Err(error) = control.submit(Action::SetDeviceClass { device: device.id, class }).await {
+                tracing::error!("device {} has not got the class {class}: {}", entry.path, error.cause);
+                entry.class.set(is_transient(&error).then_some(class));
             }
         }
     }
@@ -257,7 +278,10 @@ impl<P: Platform> ConfiguredDevices<P> {
             }
             size => size,
         };
-        let added = control.add_device(entry.path.clone(), size.map(Bytes::get), false).await.map(drop);
+        let added = control
+            .add_device_on(None, entry.path.clone(), size.map(Bytes::get), entry.class.get(), false)
+            .await
+            .map(drop);
         if added.as_ref().is_err_and(|error| error.kind == ApiErrorKind::Invalid) {
             entry.unsuitable.replace(found.and_then(|probe| Some(probe.as_ref()?.disk.clone())));
         }

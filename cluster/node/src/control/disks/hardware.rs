@@ -8,10 +8,10 @@ use std::time::Duration;
 use ashlar_api::{Finding, HardwareView, codes};
 use ashlar_control::service::ControlHandle;
 use ashlar_env::{Clock, Instant, Spawn};
-use ashlar_state::{Device, State};
+use ashlar_state::{Device, DeviceClass, Reason, State};
 use uuid::Uuid;
 
-use super::{Disks, POLL_INTERVAL};
+use super::{Disks, POLL_INTERVAL, unresponsive};
 use crate::platform::{Platform, is_pci_path};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
@@ -61,6 +61,11 @@ impl<P: Platform> Disks<P> {
             sample.view = view.or(sample.view.take());
             sample.due = Some(self.platform.env().now().plus(SAMPLE_INTERVAL));
         }
+    }
+
+    /// Returns the class that the disk at `path` has unless the operator gives it another.
+    pub async fn detect_class(&self, path: &str) -> Result<DeviceClass, Reason> {
+        Ok(self.with_timeout(self.platform.detect_class(path)).await.ok_or_else(|| unresponsive(path))?)
     }
 
     /// Returns the latest figures of each device that has any.

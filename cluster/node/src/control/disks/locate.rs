@@ -415,6 +415,7 @@ pub(super) mod tests {
             node: ashlar_state::NodeId::FIRST,
             path: path.into(),
             size_bytes: 1,
+            class: ashlar_state::DeviceClass::SSD,
             added_ms: 0,
             state: DeviceState::Active,
             failure: None,

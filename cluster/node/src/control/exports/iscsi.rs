@@ -243,6 +243,8 @@ mod tests {
             erasure_code: None,
             min_replicas: None,
             failure_domain: None,
+            class: None,
+            node_selector: None,
             lanes: None,
             dedup: None,
             limits: state::QosLimits::default(),

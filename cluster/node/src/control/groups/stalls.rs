@@ -262,14 +262,14 @@ impl<P: Platform> Groups<P> {
 /// handover could only lose what still works, because the next owner might not open the group.
 fn could_others_serve(state: &State, name: &Name, is_write: bool) -> bool {
     let group = &state.catalog().groups()[name];
-    let is_working = |node: NodeId| {
-        state.membership().incarnation_of(node).is_some() && state.placer().node_load(node).capacity_bytes > 0
-    };
+    let works = |group: &Group, node: NodeId| state.placer().works_for(node, group.class_on(node));
+    let is_working = |node: NodeId| works(group, node);
     let others = group.replica_nodes().filter(|node| *node != group.owner && is_working(*node));
     // The data that a read waits for may be on any node. A write to part of a block reads it too.
     let is_intact = |other: &Name| {
         let other = &state.catalog().groups()[other];
-        other.nodes().chain([other.owner]).all(is_working) && state.master_keys().can_open(other.owner, other)
+        other.nodes().chain([other.owner]).all(|node| works(other, node))
+            && state.master_keys().can_open(other.owner, other)
     };
     others.count() >= group.policy.min_replicas.into()
         && (is_write || group.nodes().all(|node| node == group.owner || is_working(node)))

@@ -16,8 +16,8 @@ use ashlar_engine::store::{Attachment, OpenError};
 use ashlar_env::join::join;
 use ashlar_env::{Clock, ReactorId};
 use ashlar_state::{
-    Action, ApiErrorKind, Device, DeviceFinding, DeviceState, ErrorEffect, Group, GroupId, History,
-    NewDevice, NodeReport, Position, Reason, RecoveryAction, State,
+    Action, ApiErrorKind, Device, DeviceClass, DeviceFinding, DeviceState, ErrorEffect, Group, GroupId,
+    History, NewDevice, NodeReport, Position, Reason, RecoveryAction, State,
 };
 use uuid::Uuid;
 
@@ -221,7 +221,7 @@ impl<P: Platform> Devices<P> {
             let added = match attached {
                 // A failed device that is being drained is not in the state `Failed`.
                 Some(Ok((disk, (store, position)))) => self
-                    .join_pool(device.id, disk, store, device.failure.is_some(), position)
+                    .join_pool(device.id, device.class, disk, store, device.failure.is_some(), position)
                     .await
                     .map_err(DeviceFault::from),
                 Some(Err(cause)) => Err(cause),
@@ -259,7 +259,7 @@ impl<P: Platform> Devices<P> {
         is_closed: bool,
     ) -> Result<(), DeviceFault> {
         let (attachment, position) = self.attach(device, &disk, None).await?;
-        Ok(self.join_pool(device.id, disk, attachment, is_closed, position).await?)
+        Ok(self.join_pool(device.id, device.class, disk, attachment, is_closed, position).await?)
     }
 
     /// Opens `disk` as `device` on its driver. At startup, `drop_newer` is present.
@@ -303,25 +303,31 @@ impl<P: Platform> Devices<P> {
     /// Lets failed devices take writes if there are otherwise fewer devices than replicas. The cause, such as
     /// a full file system, may be gone; if not, the next write fails the device again.
     pub async fn enable_failed_if_needed(&self, state: &State) {
-        let replicas = state
-            .stored_groups()
-            .map(|(_, it)| it.layout.regular_count(state.local_node()).max(1))
-            .max()
-            .unwrap_or(0);
-        let failed = ownership::devices(state).filter(|device| device.state == DeviceState::Failed);
-        let failed: Vec<_> = failed.map(|device| device.id).collect();
-        let enabled = self.dispatcher.on_pool(async move |pool| pool.enable_failed(&failed, replicas));
-        for device in enabled.await.unwrap_or_default() {
-            tracing::warn!(%device, "failed device is back in use because too few other devices remain");
+        let (node, mut replicas) = (state.local_node(), BTreeMap::new());
+        for (_, group) in state.stored_groups() {
+            let count = replicas.entry(group.class_on(node)).or_insert(1);
+            *count = group.layout.regular_count(node).max(*count);
+        }
+        for (class, replicas) in replicas {
+            let failed = ownership::devices(state)
+                .filter(|it| it.state == DeviceState::Failed && class.includes(it.class));
+            let failed: Vec<_> = failed.map(|device| device.id).collect();
+            let enabled =
+                self.dispatcher.on_pool(async move |pool| pool.enable_failed(&failed, class, replicas));
+            for device in enabled.await.unwrap_or_default() {
+                tracing::warn!(%device, "failed device is back in use because too few other devices remain");
+            }
         }
     }
 
     /// Opens or creates the disk of `new`, and formats it. `after` is the state that includes the device.
     pub async fn add(&self, after: &State, new: &mut NewDevice) -> Result<(), Reason> {
+        let class = self.class_for(new).await?;
+        new.class = Some(class);
         let (disk, is_new_file) = self.disks.open_new_device(new).await?;
         let id = new.id;
         self.disks.register(id, &disk);
-        let formatted = self.format(disk, id, new.force, after.clone()).await;
+        let formatted = self.format(disk, id, class, new.force, after.clone()).await;
         if formatted.is_err() {
             self.placement.borrow_mut().remove(id);
             self.disks.unregister(id);
@@ -333,6 +339,28 @@ impl<P: Platform> Devices<P> {
         }
         new.secret_hash = Some(formatted?.secret_hash);
         Ok(())
+    }
+
+    /// Returns the class of the device `new`: the requested one, or that of the device which it replaces, or the detected one.
+    async fn class_for(&self, new: &NewDevice) -> Result<DeviceClass, Reason> {
+        let state = self.control.state();
+        let replaced = new.replaces.and_then(|old| state.devices().all().get(&old)).map(|old| old.class);
+        let class = match (new.class, replaced) {
+            (Some(class), _) => class,
+            (None, None) => self.disks.detect_class(&new.path).await?,
+            (None, Some(old))
+                if DeviceClass::FLASH.includes(old)
+                    && self.disks.detect_class(&new.path).await? == DeviceClass::HDD =>
+            {
+                let cause =
+                    format!("{} is a hard disk, but the device that it replaces is of class {old}", new.path);
+                return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                    .hint(format!("choose another disk; to store the groups of class {old} on this one anyway, add --class {old}")));
+            }
+            (None, Some(old)) => old,
+        };
+        // The control state would otherwise refuse the device only after the disk has been formatted.
+        state.devices().check_class(class, None).map(|()| class)
     }
 
     /// Opens the disk of `new`, which is `device` of another node, with its chunks. It takes no new ones yet.
@@ -350,6 +378,7 @@ impl<P: Platform> Devices<P> {
         &self,
         disk: P::OpenDisk,
         id: Uuid,
+        class: DeviceClass,
         force: bool,
         after: State,
     ) -> Result<DeviceClaim, Reason> {
@@ -361,7 +390,7 @@ impl<P: Platform> Devices<P> {
         });
         let (attachment, claim) = formatted.await.map_err(failed)??;
         // A restart would not find its chunks before `after` is committed.
-        let joined = self.join_pool(id, disk, attachment, true, None).await;
+        let joined = self.join_pool(id, class, disk, attachment, true, None).await;
         joined.map_err(|cause| {
             failed(format!("the disk was formatted, but {cause}")).effect(ErrorEffect::Partial)
         })?;
@@ -598,14 +627,18 @@ impl<P: Platform> Devices<P> {
     async fn join_pool(
         &self,
         id: Uuid,
+        class: DeviceClass,
         disk: P::OpenDisk,
         opened: Attachment,
         is_closed: bool,
         position: Option<Position>,
     ) -> Result<(), String> {
-        if let Err(cause) =
-            self.dispatcher.on_pool(async move |pool| pool.add(opened, id, is_closed).await).await?
-        {
+        let control = self.control.clone();
+        let added = self.dispatcher.on_pool(async move |pool| {
+            // The class may have changed while the device was being opened.
+            pool.add(opened, id, class, is_closed).await.map(|()| pool.follow_classes(&control.state()))
+        });
+        if let Err(cause) = added.await? {
             self.release(id).await;
             return Err(cause);
         }

@@ -1,5 +1,7 @@
 //! The free space of the pool, and whether it is low. The log, `ashlar status`, the metrics and the threshold
 //! notifications to iSCSI hosts all use this one measurement. In a cluster, hosts see the fullest node's.
+//!
+//! A pool is as full as the fullest of the classes that its groups use.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +14,7 @@ use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::store::pool::Capacity;
 use ashlar_env::{Clock, Instant};
 use ashlar_iscsi::scsi::space::Space;
-use ashlar_state::State;
+use ashlar_state::{DeviceClass, State};
 use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
@@ -33,31 +35,39 @@ const RECLAIMABLE_LIFETIME_FACTOR: u32 = 100;
 /// up to two intervals to reach the hosts.
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(7);
 
-/// The replica counts for which free space is measured.
+/// The classes for which free space is measured, each with a number of replicas.
 #[derive(Clone)]
-pub(super) struct ReplicaCounts(BTreeSet<u8>);
+pub(super) struct PoolUses(BTreeSet<(DeviceClass, u8)>);
 
-impl ReplicaCounts {
-    /// Returns the numbers of replicas that the node's groups have on it, and 1.
+impl PoolUses {
+    /// Returns the classes of the node's stores, with 1 and with the numbers of replicas that its groups have on it. A node
+    /// without stores measures all its devices.
     pub fn of(state: &State) -> Self {
-        let mut counts = BTreeSet::from([1]);
-        counts.extend(
-            state.log_groups().map(|(_, group)| group.layout.regular_count(state.local_node()) as u8),
+        let node = state.local_node();
+        let mut uses: BTreeSet<_> = state.catalog().store_classes(node).map(|class| (class, 1)).collect();
+        uses.extend(
+            state
+                .log_groups()
+                .map(|(_, group)| (group.class_on(node), group.layout.regular_count(node) as u8)),
         );
-        Self(counts)
+        Self(uses)
     }
 
-    /// Returns the capacity for the replica count with the smallest free share. On devices of unequal size,
+    /// Returns the class and the capacity of the use with the smallest free share. On devices of unequal size,
     /// groups with more replicas run out of space first. `reclaimable_bytes`, by device, count as free.
     pub fn tightest_capacity(
         &self,
         pool: &dyn DynChunks,
         reclaimable_bytes: &BTreeMap<Uuid, u64>,
-    ) -> Capacity {
-        let free_share =
-            |capacity: &Capacity| capacity.free_bytes as f64 / capacity.total_bytes.max(1) as f64;
-        let capacities = self.0.iter().map(|replicas| pool.capacity(*replicas, reclaimable_bytes));
-        capacities.min_by(|a, b| free_share(a).total_cmp(&free_share(b))).unwrap_or_default()
+    ) -> (DeviceClass, Capacity) {
+        let measure = |&(class, replicas): &(DeviceClass, u8)| {
+            (class, pool.capacity(class, replicas, reclaimable_bytes))
+        };
+        let free_share = |(_, it): &(DeviceClass, Capacity)| it.free_bytes as f64 / it.total_bytes as f64;
+        // A class without a working device has a finding of its own, and must not hide another class that is full.
+        let capacities = self.0.iter().map(measure).filter(|(_, capacity)| capacity.total_bytes > 0);
+        let tightest = capacities.min_by(|a, b| free_share(a).total_cmp(&free_share(b)));
+        tightest.unwrap_or_else(|| measure(&(DeviceClass::ANY, 1)))
     }
 }
 
@@ -67,6 +77,8 @@ pub(super) struct FreeSpace<P: Platform> {
     dispatcher: Rc<Dispatcher>,
     control: ControlHandle,
     gauge: Gauge,
+    /// The class of the last measurement.
+    class: Cell<DeviceClass>,
     /// The fullest pool of the cluster at the last poll. `None` in a cluster of one.
     in_cluster: Cell<Option<PoolSpace>>,
     /// Reclaimable bytes by device, and when they expire.
@@ -85,6 +97,7 @@ impl<P: Platform> FreeSpace<P> {
             dispatcher,
             control,
             gauge: Gauge::new(warn_below_percent),
+            class: Cell::new(DeviceClass::ANY),
             in_cluster: Cell::new(None),
             reclaimable: RefCell::default(),
         }
@@ -93,12 +106,13 @@ impl<P: Platform> FreeSpace<P> {
     /// Returns the last measurement, unless the node has had no device.
     pub fn last(&self) -> Option<PoolSpace> {
         let Space { total_bytes, free_bytes, threshold_bytes, is_low } = self.gauge.last.get();
-        (total_bytes > 0).then_some(PoolSpace { total_bytes, free_bytes, threshold_bytes, is_low })
+        let class = self.class.get();
+        (total_bytes > 0).then_some(PoolSpace { class, total_bytes, free_bytes, threshold_bytes, is_low })
     }
 
     /// Returns the space that hosts see. A volume may be stored on any node, so the fullest one counts.
     pub fn for_hosts(&self) -> Space {
-        let PoolSpace { total_bytes, free_bytes, threshold_bytes, is_low } =
+        let PoolSpace { total_bytes, free_bytes, threshold_bytes, is_low, class: _ } =
             PoolSpace::tightest(self.last().into_iter().chain(self.in_cluster.get())).unwrap_or_default();
         Space { total_bytes, free_bytes, threshold_bytes, is_low }
     }
@@ -120,22 +134,38 @@ impl<P: Platform> FreeSpace<P> {
 
     /// Measures the free space now.
     pub async fn measure(&self) -> Result<Space, Stopped> {
-        let counts = ReplicaCounts::of(&self.control.state());
-        let capacity = self.capacity(counts.clone(), BTreeMap::new()).await?;
-        self.update(counts, capacity).await
+        let uses = PoolUses::of(&self.control.state());
+        let tightest = self.capacity(uses.clone(), BTreeMap::new()).await?;
+        self.update(uses, tightest).await
     }
 
-    /// Measures the space for new data of thin volumes that needs a copy on each of `devices` devices.
-    pub async fn for_copies(&self, devices: u8) -> Result<PoolSpace, Stopped> {
-        let counts = ReplicaCounts(BTreeSet::from([devices]));
-        let Capacity { total_bytes, free_bytes } =
-            self.capacity(counts, self.reclaimable_bytes().await?).await?;
-        let threshold_bytes = self.gauge.threshold_bytes(total_bytes);
-        Ok(PoolSpace { total_bytes, free_bytes, threshold_bytes, is_low: free_bytes < threshold_bytes })
+    /// Measures each of `classes` for new data of thin volumes that needs a copy on each of `devices` devices. Omits a class
+    /// in which no device accepts data.
+    pub async fn for_copies(
+        &self,
+        classes: BTreeSet<DeviceClass>,
+        devices: u8,
+    ) -> Result<BTreeMap<DeviceClass, PoolSpace>, Stopped> {
+        let reclaimable = self.reclaimable_bytes().await?;
+        let capacities = self.dispatcher.on_pool(async move |pool| {
+            Vec::from_iter(
+                classes
+                    .into_iter()
+                    .map(|class| (class, pool.chunks().capacity(class, devices, &reclaimable))),
+            )
+        });
+        let space = |(class, Capacity { total_bytes, free_bytes })| {
+            let threshold_bytes = self.gauge.threshold_bytes(total_bytes);
+            let is_low = free_bytes < threshold_bytes;
+            (total_bytes > 0)
+                .then_some((class, PoolSpace { class, total_bytes, free_bytes, threshold_bytes, is_low }))
+        };
+        Ok(capacities.await?.into_iter().filter_map(space).collect())
     }
 
-    /// Completes a measurement from a current `capacity` that excludes reclaimable space.
-    pub async fn update(&self, counts: ReplicaCounts, mut capacity: Capacity) -> Result<Space, Stopped> {
+    /// Completes a measurement from the current `tightest` capacity, which excludes reclaimable space.
+    pub async fn update(&self, uses: PoolUses, tightest: (DeviceClass, Capacity)) -> Result<Space, Stopped> {
+        let (mut class, mut capacity) = tightest;
         // Do not wake the other reactors while there is enough space anyway.
         if capacity.free_bytes < self.gauge.recovery_bytes(capacity.total_bytes).max(capacity.total_bytes / 2)
         {
@@ -143,21 +173,22 @@ impl<P: Platform> FreeSpace<P> {
             if self.control.phase() != Phase::Ready {
                 return Ok(self.gauge.last.get());
             }
-            capacity = self.capacity(counts, self.reclaimable_bytes().await?).await?;
+            (class, capacity) = self.capacity(uses, self.reclaimable_bytes().await?).await?;
         }
         if capacity.total_bytes == 0 {
             // Without devices, space is neither low nor sufficient.
             return Ok(self.gauge.last.get());
         }
+        self.class.set(class);
         Ok(self.gauge.update(capacity.total_bytes, capacity.free_bytes))
     }
 
     async fn capacity(
         &self,
-        counts: ReplicaCounts,
+        uses: PoolUses,
         reclaimable: BTreeMap<Uuid, u64>,
-    ) -> Result<Capacity, Stopped> {
-        self.dispatcher.on_pool(async move |pool| counts.tightest_capacity(pool.chunks(), &reclaimable)).await
+    ) -> Result<(DeviceClass, Capacity), Stopped> {
+        self.dispatcher.on_pool(async move |pool| uses.tightest_capacity(pool.chunks(), &reclaimable)).await
     }
 
     /// Returns the bytes that compaction can reclaim from the pool, by device.

@@ -69,7 +69,7 @@ use ashlar_env::join::join;
 use ashlar_env::units::VolumeId as EngineVolumeId;
 use ashlar_env::{ReactorId, Spawn};
 use ashlar_state::{
-    Group, GroupId, NewDevice, NewVolume, OperationKind, Policy, Reason, State, Volume, VolumeId,
+    DeviceClass, Group, GroupId, NewDevice, NewVolume, OperationKind, Policy, Reason, State, Volume, VolumeId,
 };
 use uuid::Uuid;
 
@@ -439,8 +439,10 @@ impl<P: Platform> NodeStorage<P> {
         let node = self.control.state().local_node();
         live.pools.extend(self.free_space.last().map(|pool| (node, pool)));
         if only.is_none() {
-            live.free_bytes
-                .extend(self.free_space.for_copies(1).await.ok().map(|pool| (node, pool.free_bytes)));
+            let own: Vec<_> = self.control.state().local_devices().map(|device| device.class).collect();
+            let classes = own.into_iter().chain([DeviceClass::FLASH, DeviceClass::ANY]).collect();
+            live.classes
+                .extend(self.free_space.for_copies(classes, 1).await.ok().map(|classes| (node, classes)));
         }
         live
     }
@@ -525,8 +527,13 @@ impl<P: Platform> Storage for NodeStorage<P> {
             let groups = self.devices.groups_on(state, device).await?;
             let node = state.local_node();
             let width = |it: &Group| it.layout.regular_count(node).max(it.shard_layout.regular_count(node));
-            let any = state.stored_groups().next().map(|_| 1);
-            self.drainer.admit(device, groups.into_iter().map(width).chain(any).max().unwrap_or(0)).await
+            let own = state.devices().find(device)?.class;
+            let used = state.catalog().store_classes(node).filter(|class| class.includes(own));
+            let replicas =
+                |class| groups.iter().filter(|it| it.class_on(node) == class).map(|it| width(it)).max();
+            self.drainer
+                .admit(device, used.map(|class| (class, replicas(class).unwrap_or(0).max(1))).collect())
+                .await
         })
     }
 
@@ -629,9 +636,9 @@ impl<P: Platform> Storage for NodeStorage<P> {
         Box::pin(self.snapshots.space(group, snapshots.into_iter().collect()))
     }
 
-    fn pool_space(&self, devices: u8) -> LocalBoxFuture<'_, Option<PoolSpace>> {
+    fn pool_space(&self, class: DeviceClass, devices: u8) -> LocalBoxFuture<'_, Option<PoolSpace>> {
         Box::pin(
-            async move { self.free_space.for_copies(devices).await.ok().filter(|pool| pool.total_bytes > 0) },
+            async move { self.free_space.for_copies([class].into(), devices).await.ok()?.remove(&class) },
         )
     }
 

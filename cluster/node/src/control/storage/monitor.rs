@@ -11,11 +11,11 @@ use ashlar_engine::store::StoreStatus;
 use ashlar_engine::store::pool::Capacity;
 use ashlar_env::Clock;
 use ashlar_iscsi::scsi::space::Space;
-use ashlar_state::{Action, DeviceState, NodeReport, State};
+use ashlar_state::{Action, DeviceClass, DeviceState, NodeReport, State};
 use uuid::Uuid;
 
 use super::dispatch::Dispatcher;
-use super::free_space::{FreeSpace, ReplicaCounts};
+use super::free_space::{FreeSpace, PoolUses};
 use super::operations::Rebuilder;
 use crate::control::disks::POLL_INTERVAL;
 use crate::data::Stopped;
@@ -42,11 +42,11 @@ struct PoolStatus {
     writable_devices: usize,
     /// Changes when a device grows or the storage below it has space again.
     space_generation: u64,
-    capacity: Capacity,
+    capacity: (DeviceClass, Capacity),
 }
 
 impl PoolStatus {
-    fn read(pool: &dyn DynPool, counts: &ReplicaCounts) -> Self {
+    fn read(pool: &dyn DynPool, uses: &PoolUses) -> Self {
         let (stores, pool) = (pool.devices(), pool.chunks());
         let devices = stores.iter().map(|store| {
             let StoreStatus { size_bytes, failure, is_gone, restored_superblocks, .. } = store.status();
@@ -63,9 +63,9 @@ impl PoolStatus {
             stores.iter().map(|store| u64::from(store.info().slots) + store.status().backing.recoveries);
         Self {
             devices: devices.collect(),
-            writable_devices: pool.writable_devices(),
+            writable_devices: pool.writable_devices(DeviceClass::ANY),
             space_generation: generations.sum(),
-            capacity: counts.tightest_capacity(pool, &BTreeMap::new()),
+            capacity: uses.tightest_capacity(pool, &BTreeMap::new()),
         }
     }
 
@@ -78,7 +78,7 @@ impl PoolStatus {
 /// clears between the two reads is not mistaken for a new one.
 struct Observation {
     state: Arc<State>,
-    replica_counts: ReplicaCounts,
+    uses: PoolUses,
     pool: PoolStatus,
 }
 
@@ -171,17 +171,17 @@ impl<P: Platform> DeviceMonitor<P> {
     /// Reads the control state and the pool, and starts the probes whose results the next poll sees.
     async fn observe(&self) -> Result<Observation, Stopped> {
         let state = self.control.state();
-        let replica_counts = ReplicaCounts::of(&state);
-        let counts = replica_counts.clone();
+        let uses = PoolUses::of(&state);
+        let measured = uses.clone();
         let pool = self.dispatcher.on_pool(async move |pool| {
             pool.start_refresh();
-            PoolStatus::read(pool, &counts)
+            PoolStatus::read(pool, &measured)
         });
-        Ok(Observation { pool: pool.await?, state, replica_counts })
+        Ok(Observation { pool: pool.await?, state, uses })
     }
 
     async fn publish_space(&mut self, seen: &Observation) -> Result<(), Stopped> {
-        self.free_space.update(seen.replica_counts.clone(), seen.pool.capacity).await?;
+        self.free_space.update(seen.uses.clone(), seen.pool.capacity).await?;
         let space = self.free_space.for_hosts();
         if self.published_space.replace(space) != Some(space) {
             // The targets of all reactors share this value.

@@ -36,6 +36,7 @@ pub(super) async fn restore(dispatcher: &Dispatcher, state: &State) {
                 if let Some(segments) = own.map(|(_, chunks)| *chunks).max() {
                     pool.chunks().restore_reservation(
                         lane_of(key),
+                        group.class_on(state.local_node()),
                         segments,
                         Ordinals { active, retained: 0 },
                     );

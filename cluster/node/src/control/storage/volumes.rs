@@ -33,7 +33,9 @@ impl LogVolumes {
 
     /// Checks that the group of `new`, whose lanes are created by their first writes, has enough devices.
     pub async fn check_lazy(&self, new: &LogVolume) -> Result<(), Reason> {
-        let devices = self.dispatcher.on_pool(async |pool| pool.chunks().writable_devices()).await?;
+        let class = new.class;
+        let devices =
+            self.dispatcher.on_pool(async move |pool| pool.chunks().writable_devices(class)).await?;
         if devices < new.policy.width().into() { Err(reason(StoreError::NoDevice.into())) } else { Ok(()) }
     }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use ashlar_api::Phase;
-use ashlar_engine::ids::{LaneId, STORES_MAX, StoreSet};
+use ashlar_engine::ids::{DeviceClass, LaneId, STORES_MAX, StoreSet};
 use ashlar_engine::layout::{Layout, StoreRecord};
 use ashlar_engine::log::{CommitError, SpareAnswer, SpareRequest};
 use ashlar_env::Env;
@@ -21,6 +21,11 @@ const RECONNECT_TIME: Duration = Duration::from_millis(500);
 /// How long a lane waits for a node to delete its former replica, so that this node can be a spare.
 const DELETION_TIME: Duration = Duration::from_secs(8);
 
+/// Returns the engine's form of `class`.
+pub(crate) fn engine_class(class: ashlar_state::DeviceClass) -> DeviceClass {
+    DeviceClass(class.number())
+}
+
 /// Returns the engine's form of the layout of `group`.
 pub(crate) fn engine_layout(state: &State, group: &Group) -> Layout {
     let placer = state.placer();
@@ -31,6 +36,7 @@ pub(crate) fn engine_layout(state: &State, group: &Group) -> Layout {
             nodes: store.nodes().map(|node| node.0).collect(),
             domain: placer.domain_number(group, kind, store),
             is_leaving: store.is_leaving(),
+            class: engine_class(group.class_of(store)),
         };
         group.layout_of(kind).stores.iter().map(record).collect()
     };
@@ -89,6 +95,20 @@ impl<E: Env> ControlCoordinator<E> {
         match self.submit(lane, LaneUpdate::AddSpare { node }).await {
             Ok(()) => SpareAnswer::Granted,
             Err(_) => SpareAnswer::Later,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_engine_and_the_control_state_agree_on_classes() {
+        let classes = ["any", "flash", "nvme", "ssd", "hdd", "archive"]
+            .map(|it| ashlar_state::DeviceClass::parse(it).unwrap());
+        for (a, b) in classes.into_iter().flat_map(|a| classes.map(|b| (a, b))) {
+            assert_eq!(engine_class(a).includes(engine_class(b)), a.includes(b), "{a} and {b}");
         }
     }
 }

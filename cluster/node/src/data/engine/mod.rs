@@ -53,7 +53,7 @@ pub(crate) use crate::data::engine::lane_calls::lane_call_services;
 pub(crate) use crate::data::engine::pool::FENCES_MIN;
 use crate::platform::{DiskAccess, Platform};
 use crate::settings::Settings;
-pub(crate) use layout::engine_layout;
+pub(crate) use layout::{engine_class, engine_layout};
 
 /// Minimum latency at which a replicated lane continues without a device. Rebuilding the device's
 /// replicas is expensive, so the limit is well above the stalls of a busy machine.
@@ -198,8 +198,12 @@ impl<P: Platform> Engine<P> {
         Arc::clone(&self.counters)
     }
 
-    /// Fails the requests to nodes whose incarnation has ended. Must follow every change of the control state.
-    pub fn update_liveness(&self) {
+    /// Fails the requests to nodes whose incarnation has ended, and gives the devices their classes. Must follow every change
+    /// of the control state.
+    pub fn apply_state(&self, state: &ashlar_state::State) {
+        if let Some(pool) = &self.pool {
+            pool.follow_classes(state);
+        }
         self.clients.update_liveness();
         self.lane_calls.refresh_state();
     }

@@ -1,6 +1,6 @@
 //! The node's pool, on its reactor: adding, refreshing and removing devices.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use ashlar_engine::ids::LaneKey;
@@ -8,10 +8,11 @@ use ashlar_engine::remote::PoolServer;
 use ashlar_engine::store::pool::{Pool, PoolDevice};
 use ashlar_engine::store::{Attachment, BackingReport, reserve_slots};
 use ashlar_env::Spawn;
+use ashlar_state::{DeviceClass, State};
 use uuid::Uuid;
 
-use super::DeviceDisk;
 use super::backing::BackingMonitor;
+use super::{DeviceDisk, engine_class};
 use crate::platform::{DiskAccess, Platform};
 
 /// Fences that every device can hold.
@@ -53,13 +54,27 @@ impl<P: Platform> DevicePool<P> {
         self.pool.lane_keys()
     }
 
-    /// Returns the bytes of live data that the devices which accept chunks can hold.
-    pub fn usable_bytes(&self) -> u64 {
-        let infos = self.devices().into_iter().map(|store| store.info());
-        let infos = infos.filter(|info| self.chunks().accepts_chunks(info.device));
-        infos
-            .map(|it| u64::from(it.slots.saturating_sub(reserve_slots(it.slots))) * u64::from(it.chunk_bytes))
-            .sum()
+    /// Returns the bytes of live data that the devices which accept chunks can hold, for each class of this node's devices in
+    /// `state`.
+    pub fn usable_bytes(&self, state: &State) -> BTreeMap<DeviceClass, u64> {
+        let mut bytes: BTreeMap<_, _> = state.local_devices().map(|device| (device.class, 0)).collect();
+        for info in
+            self.devices().iter().map(|store| store.info()).filter(|it| self.pool.accepts_chunks(it.device))
+        {
+            if let Some(device) = state.devices().all().get(&info.device) {
+                let slots = info.slots.saturating_sub(reserve_slots(info.slots));
+                *bytes.entry(device.class).or_default() += u64::from(slots) * u64::from(info.chunk_bytes);
+            }
+        }
+        bytes
+    }
+
+    /// Gives each device the class that it has in `state`.
+    pub fn follow_classes(&self, state: &State) {
+        for device in state.local_devices() {
+            // The device may be missing.
+            let _ = self.pool.set_device_class(device.id, engine_class(device.class));
+        }
     }
 
     /// Returns the capacity of the smallest fence table among the open devices.
@@ -69,8 +84,14 @@ impl<P: Platform> DevicePool<P> {
 
     /// Adds device `id`, which its driver has opened. If it `is_closed`, it takes no chunks until
     /// [`Self::enable_writes`].
-    pub async fn add(&self, attachment: Attachment, id: Uuid, is_closed: bool) -> Result<(), String> {
-        if let Err(error) = self.pool.adopt(attachment).await {
+    pub async fn add(
+        &self,
+        attachment: Attachment,
+        id: Uuid,
+        class: DeviceClass,
+        is_closed: bool,
+    ) -> Result<(), String> {
+        if let Err(error) = self.pool.adopt(attachment, engine_class(class)).await {
             self.pool.wait_for_removals().await;
             return Err(error.to_string());
         }
@@ -83,10 +104,12 @@ impl<P: Platform> DevicePool<P> {
         self.chunks().accepts_chunks(device)
     }
 
-    /// Lets `failed` devices take new chunks until `writable_min` devices do. Returns the enabled ones.
-    pub fn enable_failed(&self, failed: &[Uuid], writable_min: usize) -> Vec<Uuid> {
+    /// Lets `failed` devices take new chunks until `writable_min` devices of `class` do. Returns the enabled ones.
+    pub fn enable_failed(&self, failed: &[Uuid], class: DeviceClass, writable_min: usize) -> Vec<Uuid> {
         let pool = self.chunks();
-        let enable = |device: &Uuid| pool.writable_devices() < writable_min && pool.reopen(*device).is_ok();
+        let enable = |device: &Uuid| {
+            pool.writable_devices(engine_class(class)) < writable_min && pool.reopen(*device).is_ok()
+        };
         failed.iter().copied().filter(enable).collect()
     }
 

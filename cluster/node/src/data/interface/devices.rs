@@ -11,12 +11,13 @@ use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use ashlar_engine::store::pool::{Capacity, Pool, PoolDevice, PoolError};
 use ashlar_engine::store::{Attachment, BackingReport, OpenError, StateError, StoreStatus, StoredState};
 use ashlar_env::{Disk, Env};
-use ashlar_state::{Device, History, Position, Reason, State};
+use ashlar_state::{Device, DeviceClass, History, Position, Reason, State};
 use uuid::Uuid;
 
 use super::{AnyDisk, unbox};
 use crate::data::engine::claim::DeviceClaim;
 use crate::data::engine::drivers::{DrivenDevices, LaneDescription};
+use crate::data::engine::engine_class;
 use crate::data::engine::pool::DevicePool;
 use crate::platform::Platform;
 
@@ -67,16 +68,18 @@ interface! {
         fn chunks(&self) -> &dyn DynChunks;
         fn devices(&self) -> Vec<Rc<dyn DynDevice>> = DynChunks::devices(self.chunks());
 
-        async fn add(&self, attachment: Attachment, id: Uuid, is_closed: bool) -> Result<(), String>;
+        async fn add(&self, attachment: Attachment, id: Uuid, class: DeviceClass, is_closed: bool)
+            -> Result<(), String>;
+        fn follow_classes(&self, state: &State);
         fn enable_writes(&self, device: Uuid) -> bool;
-        fn enable_failed(&self, failed: &[Uuid], writable_min: usize) -> Vec<Uuid>;
+        fn enable_failed(&self, failed: &[Uuid], class: DeviceClass, writable_min: usize) -> Vec<Uuid>;
         async fn grow(&self, device: Uuid, size_bytes_min: u64) -> Option<u64>;
         async fn remove(&self, device: Uuid);
         fn start_refresh(&self);
         fn start_probes(&self);
 
         fn stored_lanes(&self) -> BTreeSet<LaneKey>;
-        fn usable_bytes(&self) -> u64;
+        fn usable_bytes(&self, state: &State) -> BTreeMap<DeviceClass, u64>;
         fn fences_max(&self) -> usize;
         fn low_backings(&self) -> Vec<(Uuid, BackingReport)>;
     }
@@ -86,11 +89,13 @@ interface! {
     /// The engine's pool of chunk stores.
     trait DynChunks for [E: Env, D: Disk] Pool<E, D> {
         fn devices(&self) -> Vec<Rc<dyn DynDevice>> = self.devices().into_iter().map(|it| it as _).collect();
-        fn writable_devices(&self) -> usize;
+        fn writable_devices(&self, class: DeviceClass) -> usize = self.writable_devices(engine_class(class));
         fn accepts_chunks(&self, device: Uuid) -> bool;
-        fn reserved_chunks(&self) -> u64;
-        fn restore_reservation(&self, lane: LaneId, segments: u32, ordinals: Ordinals);
-        fn capacity(&self, replicas: u8, reclaimable_bytes: &BTreeMap<Uuid, u64>) -> Capacity;
+        fn reserved_chunks(&self, class: DeviceClass) -> u64 = self.reserved_chunks(engine_class(class));
+        fn restore_reservation(&self, lane: LaneId, class: DeviceClass, segments: u32, ordinals: Ordinals)
+            = self.restore_reservation(lane, engine_class(class), segments, ordinals);
+        fn capacity(&self, class: DeviceClass, replicas: u8, reclaimable_bytes: &BTreeMap<Uuid, u64>) -> Capacity
+            = self.capacity(engine_class(class), replicas, reclaimable_bytes);
         async fn apportion(&self, bytes_by_lane: &'a BTreeMap<LaneKey, u64>) -> BTreeMap<Uuid, u64>;
 
         fn close(&self, device: Uuid) -> Result<(), PoolError>;
@@ -115,6 +120,7 @@ interface! {
     trait DynDevice for [E: Env, D: Disk] PoolDevice<E, D> {
         fn device(&self) -> Uuid;
         fn info(&self) -> StoreInfo;
+        fn belongs_to(&self, class: DeviceClass) -> bool = engine_class(class).includes(self.class());
         fn status(&self) -> StoreStatus;
     }
 }

@@ -10,11 +10,12 @@ use std::time::Duration;
 use ashlar_env::timeout::within;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::Crash;
-use ashlar_state::{Action, ApiErrorKind, Group, NodeId, NodeRole, State, store_mask};
+use ashlar_state::{Action, ApiErrorKind, DeviceClass, Group, NodeId, NodeRole, State, store_mask};
 
 use super::checks::{redundancy_problem, replicas_per_domain};
 use super::plan::HealingPlan;
 use crate::agenda::turns;
+use crate::cluster::classes::{SHUNNED, set_devices, shun};
 use crate::cluster::damage::prepare_loss;
 use crate::cluster::nemesis::Nemesis;
 use crate::cluster::stores::has_replica;
@@ -99,6 +100,9 @@ impl<'a> Admin<'a> {
         let plan = &self.plan.cluster;
         for scripted in turns(plan.agenda.healing, plan.admin_events) {
             self.bed.sleep_below(Duration::from_secs(4)).await;
+            if self.plan.has_classes() {
+                self.change_classes().await;
+            }
             self.is_scripted = scripted.is_some();
             match scripted.unwrap_or_else(|| self.any_event()) {
                 Event::NodeLoss { is_declared } => self.lose_node(is_declared).await,
@@ -176,13 +180,18 @@ impl<'a> Admin<'a> {
         }
     }
 
+    /// Returns the number of disks with which a node can store any group.
+    fn disks_needed(&self) -> usize {
+        1 + usize::from(self.plan.has_classes())
+    }
+
     /// Returns true if `machines` can hold all replicas, all shards and 3 votes, without the devices of `excluded`.
     fn suffice(&self, machines: &[Rc<Machine>], excluded: Option<&Rc<Machine>>) -> bool {
         let replicas = self.plan.groups().map(|group| group.replicas).max().expect("there is a group");
         let width = self.plan.codes.iter().map(|code| code.shards()).fold(replicas, u8::max);
         let mut domains = BTreeMap::<_, usize>::new();
         for machine in machines.iter().filter(|it| excluded.is_none_or(|excluded| excluded.id != it.id)) {
-            let has_disks = !machine.is_member() || !machine.bays.disks().is_empty();
+            let has_disks = !machine.is_member() || machine.bays.disks().len() >= self.disks_needed();
             if machine.plan.roles.contains(&NodeRole::Storage) && has_disks {
                 *domains.entry(machine.plan.label).or_default() += 1;
             }
@@ -264,7 +273,9 @@ impl<'a> Admin<'a> {
         // An encrypted group needs a replica on a node with the master key.
         let holds_scarce_key = machine.plan.master_key.is_some()
             && self.bed.with_role(NodeRole::Storage).iter().any(|it| it.plan.master_key.is_none());
-        if disks == 0 || (disks == 1 && (holds_scarce_key || !self.suffice(&all, Some(&machine)))) {
+        if disks < self.disks_needed()
+            || (disks == self.disks_needed() && (holds_scarce_key || !self.suffice(&all, Some(&machine))))
+        {
             return;
         }
         let _suspension = prepare_loss(self.bed).await;
@@ -397,6 +408,29 @@ impl<'a> Admin<'a> {
             self.submit(Action::SetMaintenance { node, until_ms: None }).await;
         }
         self.hit("healing: maintenance");
+    }
+
+    /// Changes the class of a group. Then lets two devices exchange their classes, or bars the group from a node for a while.
+    async fn change_classes(&mut self) {
+        let group = self.await_state(|state| self.bed.choose(state.catalog().groups().keys().cloned())).await;
+        let class =
+            self.bed.choose([DeviceClass::HDD, DeviceClass::HDD, DeviceClass::FLASH, DeviceClass::ANY]);
+        if self.submit(set_devices(&group, class, Some(SHUNNED))).await {
+            self.hit("healing: class changed");
+        }
+        let machine = self.any_storage_node();
+        if self.one_in(2) {
+            let admin = self.disks.iter_mut().find(|admin| admin.machine().id == machine.id);
+            for action in admin.expect("a storage node has an administrator").swap_classes() {
+                self.submit(action).await;
+                self.bed.sleep_below(Duration::from_secs(2)).await;
+            }
+        } else {
+            let node = self.id_of(&machine).await;
+            self.submit(shun(node, true)).await;
+            self.bed.sleep_below(Duration::from_secs(6)).await;
+            self.submit(shun(node, false)).await;
+        }
     }
 
     async fn pin(&self) {

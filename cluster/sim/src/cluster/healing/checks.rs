@@ -12,7 +12,7 @@ use ashlar_engine::stripe::Code;
 use ashlar_engine::testing::is_valid_stripe;
 use ashlar_env::Env;
 use ashlar_sim::{DiskId, Profile};
-use ashlar_state::{FailureDomain, Group, GroupId, Layout, NodeRole, State, store_mask};
+use ashlar_state::{DeviceClass, FailureDomain, Group, GroupId, Layout, NodeRole, State, store_mask};
 
 use crate::cluster::testbed::Testbed;
 use crate::nodes::machine::Machine;
@@ -69,8 +69,9 @@ pub async fn await_quiet(bed: &Testbed) {
 }
 
 /// Waits until the disks of all members hold the chunks of each segment and of each stripe on one copyset, and no other
-/// chunk. Recomputes the parity of all stripes.
+/// chunk, each on a device of the class of its group. Recomputes the parity of all stripes.
 pub async fn await_exact_chunks(bed: &Testbed) {
+    await_solution(bed, "classes", async || class_problem(bed).await).await;
     await_solution(bed, "chunks", async || chunk_problem(bed).await).await;
 }
 
@@ -94,7 +95,10 @@ async fn repair_problem(bed: &Testbed) -> Option<String> {
 
 fn placement_problem(bed: &Testbed, state: &State, group: &Group) -> Option<&'static str> {
     let usable = |node| {
-        let can_store = |it: &Rc<Machine>| it.is_member() && !it.bays.disks().is_empty();
+        let has_class =
+            |it: &Machine, disk| class_of(state, it, disk).is_none_or(|class| group.class.includes(class));
+        let can_store =
+            |it: &Rc<Machine>| it.is_member() && it.bays.disks().into_iter().any(|disk| has_class(it, disk));
         bed.machine_of(node).filter(|it| can_store(it) && !state.membership().nodes()[&node].draining)
     };
     if group.layout.copysets.iter().any(|copyset| copyset.len() != usize::from(group.policy.replicas)) {
@@ -102,6 +106,9 @@ fn placement_problem(bed: &Testbed, state: &State, group: &Group) -> Option<&'st
     }
     if group.is_moving() {
         return Some("is moving");
+    }
+    if group.nodes().any(|node| !group.filter().admits(&state.membership().nodes()[&node])) {
+        return Some("is on a node that does not match its selector");
     }
     if group.nodes().collect::<BTreeSet<_>>().len() < group.nodes().count() {
         return Some("lists a node twice");
@@ -171,6 +178,36 @@ pub async fn chunks_on(bed: &Testbed, machine: &Machine, disks: &[DiskId]) -> Ve
         }
     }
     chunks
+}
+
+/// Returns the class of the device on `disk`, if the control state lists one at its path.
+fn class_of(state: &State, machine: &Machine, disk: DiskId) -> Option<DeviceClass> {
+    let (node, path) =
+        (state.membership().find_node(&machine.name).ok()?.node_id, machine.bays.path_of(disk));
+    state.devices().of_node(node).find(|device| device.path == path).map(|device| device.class)
+}
+
+/// Describes a chunk that is on a device of another class than that of its group.
+pub async fn class_problem(bed: &Testbed) -> Option<String> {
+    let state = bed.state().expect("the nodes are running");
+    for machine in bed.with_role(NodeRole::Storage).iter().filter(|_| state.devices().classes().len() > 1) {
+        for (disk, class) in
+            machine.bays.disks().into_iter().filter_map(|it| Some((it, class_of(&state, machine, it)?)))
+        {
+            let is_foreign = |chunk: &ChunkId| {
+                state
+                    .catalog()
+                    .group_of_lane(GroupId(chunk.lane.key.0))
+                    .is_some_and(|(_, it)| !it.class.includes(class))
+            };
+            if let Some((chunk, _)) =
+                chunks_on(bed, machine, &[disk]).await.into_iter().find(|it| is_foreign(&it.0))
+            {
+                return Some(format!("{} has {chunk:?} on a device of class {class}", machine.name));
+            }
+        }
+    }
+    None
 }
 
 async fn chunk_problem(bed: &Testbed) -> Option<String> {

@@ -43,7 +43,7 @@ const AGENDAS: [Agenda; 2] = [
 pub fn run(seed: u64) -> Result<Report, Failure> {
     let mut plan = HealingPlan::erasure_coded(seed);
     plan.cluster.agenda = row_of(&AGENDAS, seed);
-    super::simulate_plan("erasure_at_random", seed, plan)
+    super::simulate_plan("erasure_at_random", seed, if seed % 4 == 2 { plan.with_classes() } else { plan })
 }
 
 fn set_code(group: &Name, code: ErasureCode) -> Action {

@@ -16,6 +16,7 @@ use crate::nodes::plan::{DEFAULT_MINIMUM, GroupPlan, Membership, NodePlan};
 
 /// Coverage marks: states that a range of seeds must reach between them.
 pub const MARKS: &[&str] = &[
+    "healing: class changed",
     "healing: device lost",
     "healing: drain cancelled",
     "healing: group pinned",
@@ -176,7 +177,17 @@ impl HealingPlan {
             }
             plan.cluster.nodes.iter_mut().for_each(|node| node.devices = 2);
         }
-        plan
+        if seed % 3 == 2 { plan.with_classes() } else { plan }
+    }
+
+    /// Gives each node a flash device and a hard disk. The administrator then also changes classes and selectors.
+    pub(super) fn with_classes(mut self) -> Self {
+        self.cluster.nodes.iter_mut().for_each(|node| (node.devices, node.has_hard_disk) = (2, true));
+        self
+    }
+
+    pub fn has_classes(&self) -> bool {
+        self.cluster.nodes[0].has_hard_disk
     }
 
     pub fn erasure_coded(seed: u64) -> Self {

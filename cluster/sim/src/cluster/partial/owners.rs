@@ -465,6 +465,7 @@ pub fn halves_drop_large_packets(test: &str, seed: u64, weaker_replicas: usize) 
                 .submit(Action::ReplaceStore {
                     group,
                     kind: StoreKind::Replicas,
+                    skip: 0,
                     from,
                     to,
                     cause: MoveCause::Balance,
@@ -567,6 +568,7 @@ pub fn blocked_handover(test: &str, seed: u64) -> Measured {
             id,
             path,
             size_bytes: None,
+            class: None,
             force: false,
             identity: DiskIdentity::default(),
             secret_hash: None,

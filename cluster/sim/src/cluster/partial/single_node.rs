@@ -28,6 +28,7 @@ async fn add_device(script: &Script, path: &str) {
         id,
         path,
         size_bytes: None,
+        class: None,
         force: false,
         identity: DiskIdentity::default(),
         secret_hash: None,

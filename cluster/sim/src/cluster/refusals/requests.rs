@@ -55,7 +55,7 @@ impl Request {
         match self {
             Self::Actions(actions) => control.submit_all(actions).await,
             Self::AddDevice { node, path, force } => {
-                control.add_device_on(Some(node), path.into(), None, force).await.map(drop)
+                control.add_device_on(Some(node), path.into(), None, None, force).await.map(drop)
             }
             Self::AttachSnapshot { target, id, nsid } => {
                 control.attach_snapshot(name(target), source(), id, nsid).await.map(drop)

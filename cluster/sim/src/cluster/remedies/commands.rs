@@ -64,6 +64,13 @@ pub(super) async fn run(control: &ControlHandle, words: &[String]) -> Result<(),
             };
             control.submit(action).await.map(drop)
         }
+        ["group", "set", group, "--class", class, "--any-node"] => {
+            let group = Name::parse(group).expect("the remedy names a group");
+            control
+                .submit(crate::cluster::classes::set_devices(&group, class.parse().ok(), None))
+                .await
+                .map(drop)
+        }
         ["group", "salvage", group] | ["group", "salvage", group, "--keep", _] => {
             let group = Name::parse(group).expect("the remedy names a group");
             let live = control.live(&state, Scope::All).await;

@@ -123,14 +123,20 @@ impl Group {
     /// Returns the part of the record that says how and where the data is stored, with the nodes that `translate`
     /// returns. A failover or a report does not change that part.
     pub(crate) fn described_part(&self, translate: impl Fn(NodeId) -> Option<NodeId>) -> Option<Self> {
-        let described =
-            |layout: &Layout| Some(Layout { moves: Vec::new(), ..layout.with_nodes(&translate)? });
+        let described = |layout: &Layout| {
+            let mut layout = Layout { moves: Vec::new(), ..layout.with_nodes(&translate)? };
+            // A recovery marks the stores again, and the marks of a wide group might not fit.
+            layout.stores.iter_mut().for_each(|store| store.misplaced = None);
+            Some(layout)
+        };
         Some(Self {
             id: self.id,
             ana_group_id: 1,
             owner: translate(self.replica_nodes().next()?)?,
             epoch: FIRST_EPOCH,
             failure_domain: self.failure_domain.clone(),
+            class: self.class,
+            node_selector: self.node_selector.clone(),
             layout: described(&self.layout)?,
             shard_layout: described(&self.shard_layout)?,
             pinned: None,

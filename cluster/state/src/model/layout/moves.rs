@@ -14,6 +14,8 @@ pub enum MoveCause {
     Drain,
     /// A node is full.
     Full,
+    /// A node does not suit the group's class or node selector.
+    Policy,
     /// The group is pinned to a node, or follows a host.
     Locality,
     /// Utilisation or ownership is uneven.
@@ -30,6 +32,7 @@ impl MoveCause {
             Self::Return => "return",
             Self::Drain => "drain",
             Self::Full => "full",
+            Self::Policy => "policy",
             Self::Locality => "locality",
             Self::Balance => "balance",
             Self::Convert => "convert",

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::usage::is_default;
-use crate::{NodeId, StoreMove};
+use crate::{DeviceClass, NodeId, StoreMove};
 
 /// Maximum number of stores of one kind of a group. Their numbers are below this value, so that a `u64` can be a set of them.
 pub const STORES_MAX: u8 = 64;
@@ -73,6 +73,10 @@ pub struct Store {
     /// Its function.
     #[serde(default, skip_serializing_if = "is_default")]
     pub role: StoreRole,
+    /// Set while its node does not suit the group's class or node selector, because the operator has changed one of these, the
+    /// node's labels or the class of a device. The store uses the devices of this class until the planner has replaced it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub misplaced: Option<DeviceClass>,
 }
 
 impl Store {
@@ -127,6 +131,7 @@ impl Layout {
             other_nodes: Vec::new(),
             joined: 0,
             role: StoreRole::Regular,
+            misplaced: None,
         };
         let stores: Vec<_> = (0..).zip(nodes).map(store).collect();
         let copyset = Some(stores.iter().map(|store| store.number).collect()).filter(|_| !nodes.is_empty());
@@ -254,6 +259,7 @@ impl Layout {
             other_nodes: Vec::new(),
             joined: self.version,
             role: StoreRole::Spare,
+            misplaced: None,
         });
     }
 

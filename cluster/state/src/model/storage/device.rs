@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{DiskIdentity, NodeId, SecretHash};
+use crate::{DeviceClass, DiskIdentity, NodeId, SecretHash};
 
 /// Maximum number of devices in a cluster.
 pub const DEVICES_MAX: usize = 4096;
@@ -61,6 +61,8 @@ pub struct Device {
     pub path: String,
     /// Size in bytes.
     pub size_bytes: u64,
+    /// Its class, which is not a [composite](DeviceClass::is_composite) one.
+    pub class: DeviceClass,
     /// When it was added, in milliseconds since 1970 UTC.
     pub added_ms: u64,
     /// Lifecycle state.

@@ -8,8 +8,9 @@ use uuid::Uuid;
 
 use crate::model::layout::usage::is_default;
 use crate::{
-    ApiErrorKind, Backing, DataKey, DedupRole, ErasureCode, FailureDomain, GroupUsage, Labels, Layout, Map,
-    Name, NodeId, Reason, Schedule, Secret, Snapshot, VolumeId,
+    ApiErrorKind, Backing, DataKey, DedupRole, DeviceClass, DeviceFilter, ErasureCode, FailureDomain,
+    GroupUsage, Labels, Layout, Map, Name, NodeId, NodeSelector, Reason, Schedule, Secret, Snapshot, Store,
+    VolumeId,
 };
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
@@ -183,6 +184,12 @@ pub struct Group {
     /// The unit of failure that no two replicas have in common.
     #[serde(default, skip_serializing_if = "FailureDomain::is_device")]
     pub failure_domain: FailureDomain,
+    /// The class of the devices that store it. It changes without a new epoch.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub class: DeviceClass,
+    /// The nodes that may store it; by default all. It changes without a new epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_selector: Option<NodeSelector>,
     /// The stores and the copysets of its replicas. They change without a new epoch. It is empty unless the group
     /// [has lanes](Group::has_lanes).
     #[serde(default, skip_serializing_if = "is_default")]
@@ -251,6 +258,28 @@ impl Group {
         !self.layout.stores.is_empty()
     }
 
+    /// Returns the devices that the group may use.
+    pub fn filter(&self) -> DeviceFilter<'_> {
+        DeviceFilter { class: self.class, nodes: self.node_selector.as_ref() }
+    }
+
+    /// Returns the class of the devices that take the new chunks of `store`.
+    pub fn class_of(&self, store: &Store) -> DeviceClass {
+        store.misplaced.unwrap_or(self.class)
+    }
+
+    /// Returns the class of the devices of `node` that take the group's new chunks.
+    pub fn class_on(&self, node: NodeId) -> DeviceClass {
+        self.misplaced_stores()
+            .find(|store| store.node == node)
+            .map_or(self.class, |store| self.class_of(store))
+    }
+
+    /// Returns the stores of both kinds that are [misplaced](Store::misplaced).
+    pub fn misplaced_stores(&self) -> impl Iterator<Item = &Store> {
+        self.layouts().into_iter().flat_map(|layout| &layout.stores).filter(|store| store.misplaced.is_some())
+    }
+
     /// Returns true if a node other than the owner has a replica with which it could serve the group.
     pub fn can_fail_over(&self) -> bool {
         self.replica_nodes().any(|node| node != self.owner)
@@ -260,6 +289,7 @@ impl Group {
     pub(crate) fn has_placement_of(&self, other: &Self) -> bool {
         self.layout.has_stores_of(&other.layout)
             && self.policy == other.policy
+            && self.filter() == other.filter()
             && self.shard_layout.has_stores_of(&other.shard_layout)
     }
 

@@ -1,5 +1,6 @@
 //! Tests of the stores of groups, and of the planner.
 
+mod classes;
 mod master_keys;
 mod planner;
 mod shards;

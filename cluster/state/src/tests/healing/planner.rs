@@ -40,7 +40,7 @@ impl World {
         perform(
             &mut self.state,
             node,
-            Action::Report(NodeReport::ReportUsage { capacity_bytes: Some(bytes), groups: vec![] }),
+            Action::Report(NodeReport::ReportUsage { capacity_bytes: ssd_capacity(bytes), groups: vec![] }),
         );
     }
 
@@ -562,7 +562,7 @@ fn drain_that_would_strand_data_is_refused() {
     assert_eq!(world.state.loss_shortfall(), None, "no amount of space would help");
     world.add_device(NodeId(4), 20);
     assert!(refusal(&world).contains("enough free space"));
-    assert_eq!(world.state.loss_shortfall().map(|(_, bytes)| bytes), Some(33 * GIB));
+    assert_eq!(world.state.loss_shortfall().map(|(.., bytes)| bytes), Some(33 * GIB));
     let mut without_spare = world.state.clone();
     without_spare.end_incarnation(NodeId(4));
     assert_eq!(without_spare.loss_shortfall(), None, "a node is lacking, not space");
@@ -575,8 +575,11 @@ fn drain_that_would_strand_data_is_refused() {
 fn forecast_of_a_new_node_matches_the_moves() {
     let mut world = World::of(&[100, 100, 100, 0]);
     world.fill(THREE, [2 * GIB; 25]);
-    let forecast =
-        world.state.forecast(&Scenario::Add { capacity_bytes: 100 * GIB, labels: BTreeMap::new() });
+    let forecast = world.state.forecast(&Scenario::Add {
+        capacity_bytes: 100 * GIB,
+        labels: BTreeMap::new(),
+        class: None,
+    });
     let forecast = forecast.unwrap();
     world.add_device(NodeId(4), 100);
     assert_eq!(world.settle(), forecast.bytes);

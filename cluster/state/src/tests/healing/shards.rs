@@ -88,6 +88,7 @@ fn fit(world: &World, data_gib: u64, replicas: Option<u8>, text: Option<&str>) -
         replicas,
         text.and_then(code),
         None,
+        world.group("db").filter(),
         space,
     );
     checked.map_err(|reason| reason.cause)

@@ -108,12 +108,13 @@ fn segments_of<E: Env, C: Chunks>(
         segments.adopt_checksum_seed(ChecksumSeed(0));
     }
     segments.set_slice_items(config.slice_items);
-    let [local, remote] = [config.log, config.log.with_remote_store()].map(|log| crate::segment::StoreTimeouts {
-        response: log.response_timeout,
-        lag: log.lag_timeout,
-        needed_store: log.needed_store_timeout,
-        last_store: log.last_store_timeout,
-    });
+    let [local, remote] =
+        [config.log, config.log.with_remote_store()].map(|log| crate::segment::StoreTimeouts {
+            response: log.response_timeout,
+            lag: log.lag_timeout,
+            needed_store: log.needed_store_timeout,
+            last_store: log.last_store_timeout,
+        });
     segments.set_timeouts(env.clone(), local, remote);
     segments
 }

@@ -9,7 +9,7 @@ use super::Pool;
 use super::lane_ops::LANES_PER_SLICE;
 use super::reservation::{max_additional_segments, max_segments};
 use crate::chunks::Chunks;
-use crate::ids::{ChunkId, LaneId, LaneKey, SegmentId};
+use crate::ids::{ChunkId, DeviceClass, LaneId, LaneKey, SegmentId};
 use crate::slices::pace;
 use crate::store::table::first_of;
 
@@ -28,23 +28,39 @@ pub struct Capacity {
 }
 
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// Returns the capacity of the devices that accept new chunks, for segments with `replicas` replicas, or
+    /// Returns the capacity of the devices of `class` that accept new chunks, for segments with `replicas` replicas, or
     /// with one on each device if there are fewer devices. `reclaimable_bytes` counts as free, by device.
     #[must_use]
-    pub fn capacity(&self, replicas: u8, reclaimable_bytes: &BTreeMap<Uuid, u64>) -> Capacity {
-        let stores = self.inner.stores.borrow();
-        let open = stores.iter().filter(|store| store.is_open());
-        let infos: Vec<_> = open.map(|store| store.info()).collect();
+    pub fn capacity(
+        &self,
+        class: DeviceClass,
+        replicas: u8,
+        reclaimable_bytes: &BTreeMap<Uuid, u64>,
+    ) -> Capacity {
+        let infos_of = |class| -> Vec<_> {
+            self.inner
+                .members(class)
+                .iter()
+                .filter(|store| store.is_open())
+                .map(|store| store.info())
+                .collect()
+        };
+        let infos = infos_of(class);
         let Some(chunk_bytes) = infos.first().map(|info| u64::from(info.chunk_bytes)) else {
             return Capacity::default();
         };
         let replicas = usize::from(replicas).clamp(1, infos.len());
         let slots = infos.iter().map(|info| u64::from(info.slots)).collect();
-        let free = infos.iter().map(|info| {
-            let reclaimable = reclaimable_bytes.get(&info.device).map_or(0, |bytes| bytes / chunk_bytes);
-            (u64::from(info.free) + reclaimable).min(info.slots.into())
-        });
-        let free = max_additional_segments(&self.inner.demands(), replicas as u8, &free.collect::<Vec<_>>());
+        let free_in = |class| {
+            let free = infos_of(class).into_iter().map(|info| {
+                let reclaimable = reclaimable_bytes.get(&info.device).map_or(0, |bytes| bytes / chunk_bytes);
+                (u64::from(info.free) + reclaimable).min(info.slots.into())
+            });
+            max_additional_segments(&self.inner.demands(class), replicas as u8, &free.collect::<Vec<_>>())
+        };
+        // The reservations of a wider class may need these devices too.
+        let wider = self.inner.reserved_classes().into_iter().filter(|it| *it != class && it.includes(class));
+        let free = wider.map(free_in).fold(free_in(class), u64::min);
         let segment_bytes = replicas as u64 * chunk_bytes;
         Capacity {
             total_bytes: max_segments(replicas, slots) * segment_bytes,

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::PoolDevice;
 use crate::chunks::{Chunk, ChunkAddress, ChunkStat, Seal, StoreError};
-use crate::ids::{ChunkId, Epoch, SegmentSecret};
+use crate::ids::{ChunkId, DeviceClass, Epoch, SegmentSecret};
 use crate::protocol::{ChunkState, GONE, IoOperation, IoReply, IoRequest};
 use crate::store::LocalChunk;
 use crate::store::status::ChunkRecord;
@@ -93,11 +93,13 @@ impl<E: Env, D: Disk> ChunkLocation<E, D> {
 /// A handle to a chunk of a pool.
 pub struct PoolChunk<E, D> {
     pub(super) location: Rc<ChunkLocation<E, D>>,
+    /// The class of the store through which the chunk was opened, if any.
+    pub(super) store_class: Option<Rc<Cell<DeviceClass>>>,
 }
 
 impl<E, D> Clone for PoolChunk<E, D> {
     fn clone(&self) -> Self {
-        Self { location: Rc::clone(&self.location) }
+        Self { location: Rc::clone(&self.location), store_class: self.store_class.clone() }
     }
 }
 
@@ -130,7 +132,14 @@ impl<E: Env, D: Disk> PoolChunk<E, D> {
     pub(crate) fn state(&self) -> Option<ChunkState> {
         let (device, ChunkRecord { stat, slot, device_offset }) = self.location.get()?;
         let (place, is_failing) = (device.place(slot), device.info().failed);
-        Some(ChunkState { stat, place, device_offset, is_failing, is_leaving: device.is_leaving() })
+        Some(ChunkState {
+            stat,
+            place,
+            device_offset,
+            is_failing,
+            is_leaving: device.is_leaving(),
+            class: device.class(),
+        })
     }
 
     /// Returns the chunk on its store, if this reactor drives that.
@@ -200,7 +209,8 @@ impl<E: Env, D: Disk> Chunk for PoolChunk<E, D> {
     }
 
     fn is_leaving(&self) -> bool {
-        self.location.stored().is_some_and(|it| it.device.is_leaving())
+        let class = self.store_class.as_deref().map_or(DeviceClass::ANY, Cell::get);
+        self.location.stored().is_some_and(|it| it.device.is_leaving() || !class.includes(it.device.class()))
     }
 
     fn secret(&self) -> SegmentSecret {

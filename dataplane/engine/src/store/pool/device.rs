@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use crate::chunks::{Chunks, Reserve, Seal, StoreError, StoreInfo};
 use crate::format::store::{FenceEntry, Label};
-use crate::ids::{ChunkId, Epoch, LaneKey};
+use crate::ids::{ChunkId, DeviceClass, Epoch, LaneKey};
 use crate::protocol::{BoxedFuture, GONE, Place, one_shot};
 use crate::store::driver::Attached;
 use crate::store::status::ChunkRecord;
@@ -54,6 +54,9 @@ pub struct PoolDevice<E, D> {
     /// Number of chunk creations in flight that have exceeded `CREATION_TIMEOUT`.
     timed_out_creations: Cell<u32>,
     refreshes: Cell<u32>,
+    class: Cell<DeviceClass>,
+    /// The class before the last change, and the time until which the device may serve that class.
+    former_class: Cell<Option<(DeviceClass, Instant)>>,
     is_closed: Cell<bool>,
     is_leaving: Cell<bool>,
     is_removed: Cell<bool>,
@@ -72,6 +75,12 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
     #[must_use]
     pub fn device(&self) -> Uuid {
         self.id
+    }
+
+    /// Returns the device's class.
+    #[must_use]
+    pub fn class(&self) -> DeviceClass {
+        self.class.get()
     }
 
     /// Returns the store's geometry and last known state. A device that has left the pool counts as failed.
@@ -131,6 +140,7 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
         driver: &Rc<Driver<E, D>>,
         detacher: &Rc<Detacher>,
         attachment: Attachment,
+        class: DeviceClass,
     ) -> Rc<Self> {
         let Attachment { reactor, number, status, .. } = attachment;
         let local = driver.attached(number).filter(|_| reactor == driver.local_id());
@@ -147,6 +157,8 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
             changed: WaitList::default(),
             timed_out_creations: Cell::new(0),
             refreshes: Cell::new(0),
+            class: Cell::new(class),
+            former_class: Cell::new(None),
             is_closed: Cell::new(true),
             is_leaving: Cell::new(false),
             is_removed: Cell::new(false),
@@ -199,6 +211,20 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
             .as_ref()
             .map_or_else(|| self.status.borrow().is_closed, ChunkStore::is_closed);
         self.is_closed.get() || self.is_leaving() || is_store_closed
+    }
+
+    /// Sets the class, and remembers the previous one `until` then. Returns false if the device has that class already.
+    pub(super) fn change_class(&self, class: DeviceClass, until: Instant) -> bool {
+        let former = self.class.replace(class);
+        if former != class {
+            self.former_class.set(Some((former, until)));
+        }
+        former != class
+    }
+
+    /// Returns the class that the device has had until a moment ago.
+    pub(super) fn former_class(&self) -> Option<DeviceClass> {
+        self.former_class.get().filter(|(_, until)| self.driver.env().now() < *until).map(|(class, _)| class)
     }
 
     /// Sets the mark of a device that is being drained, and returns the previous one.

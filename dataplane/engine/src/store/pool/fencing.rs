@@ -162,7 +162,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     ) -> Option<PoolChunk<E, D>> {
         let open = |it: &Rc<ChunkLocation<E, D>>| {
             let matches = it.id.lane.key == key && it.stat().is_some() && it.device() == store.device();
-            matches.then(|| PoolChunk { location: Rc::clone(it) })
+            matches.then(|| PoolChunk { location: Rc::clone(it), store_class: None })
         };
         let open_id = |id| self.locations.borrow().get(&id).and_then(open);
         let slice = self.locations.borrow().slice(Some(first_of(key)), SLICE_ITEMS);

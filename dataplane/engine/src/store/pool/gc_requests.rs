@@ -36,10 +36,16 @@ struct Listener {
 }
 
 impl GcRequests {
-    /// See [`Chunks::request_gc`](crate::chunks::Chunks::request_gc).
-    pub fn request(self: &Rc<Self>, lane: LaneId) -> impl Future<Output = bool> + 'static {
+    /// See [`Chunks::request_gc`](crate::chunks::Chunks::request_gc). Only the lanes that `may_help` are asked.
+    pub fn request(
+        self: &Rc<Self>,
+        lane: LaneId,
+        may_help: &dyn Fn(LaneId) -> bool,
+    ) -> impl Future<Output = bool> + use<> {
         let request_id = self.next_number();
-        for (_, state) in self.lanes.borrow_mut().iter_mut().filter(|(other, _)| **other != lane) {
+        for (_, state) in
+            self.lanes.borrow_mut().iter_mut().filter(|(other, _)| **other != lane && may_help(**other))
+        {
             state.requested = request_id;
         }
         self.changed.notify();
@@ -129,11 +135,15 @@ mod tests {
     #[test]
     fn request_waits_for_the_first_reclaim_or_all_responses() {
         let gc_requests = Rc::<GcRequests>::default();
-        assert_eq!(result(pin!(gc_requests.request(lane(1)))), Some(false), "there is no other lane");
+        assert_eq!(
+            result(pin!(gc_requests.request(lane(1), &|_| true))),
+            Some(false),
+            "there is no other lane"
+        );
         let mut first = Box::pin(gc_requests.next_request(lane(1), GcResponse::NoProgress));
         let mut second = Box::pin(gc_requests.next_request(lane(2), GcResponse::NoProgress));
         let mut third = Box::pin(gc_requests.next_request(lane(3), GcResponse::NoProgress));
-        let mut request = pin!(gc_requests.request(lane(1)));
+        let mut request = pin!(gc_requests.request(lane(1), &|_| true));
         assert_eq!(result(request.as_mut()), None);
         assert!(!is_ready(first.as_mut()), "a lane must not receive its own request");
         assert!(is_ready(second.as_mut()) && is_ready(third.as_mut()));
@@ -141,7 +151,7 @@ mod tests {
         assert_eq!(result(request.as_mut()), None);
         third = Box::pin(gc_requests.next_request(lane(3), GcResponse::NoProgress));
         assert_eq!(result(request.as_mut()), Some(false));
-        let mut request = pin!(gc_requests.request(lane(1)));
+        let mut request = pin!(gc_requests.request(lane(1), &|_| true));
         assert!(is_ready(second.as_mut()) && is_ready(third.as_mut()));
         let _third = gc_requests.next_request(lane(3), GcResponse::Reclaimed);
         assert_eq!(result(request.as_mut()), Some(true));
@@ -152,7 +162,7 @@ mod tests {
         let gc_requests = Rc::<GcRequests>::default();
         let mut listeners =
             [1, 2].map(|at| Box::pin(gc_requests.next_request(lane(at), GcResponse::NoProgress)));
-        let mut request = [1, 2].map(|at| Box::pin(gc_requests.request(lane(at))));
+        let mut request = [1, 2].map(|at| Box::pin(gc_requests.request(lane(at), &|_| true)));
         for (at, listeners) in (1..).zip(&mut listeners) {
             assert!(is_ready(listeners.as_mut()));
             *listeners = Box::pin(gc_requests.next_request(lane(at), GcResponse::NoProgress));
@@ -165,7 +175,7 @@ mod tests {
         let gc_requests = Rc::<GcRequests>::default();
         let mut old = Box::pin(gc_requests.next_request(lane(2), GcResponse::NoProgress));
         let mut new = Box::pin(gc_requests.next_request(lane(2), GcResponse::NoProgress));
-        let mut request = pin!(gc_requests.request(lane(1)));
+        let mut request = pin!(gc_requests.request(lane(1), &|_| true));
         assert!(is_ready(old.as_mut()), "the old listener is superseded");
         assert_eq!(result(request.as_mut()), None);
         assert!(is_ready(new.as_mut()), "the request goes to the new listener");

@@ -9,9 +9,7 @@ use ashlar_env::{Disk, Env};
 
 use super::timeouts::DeviceTimeouts;
 use super::{Pool, PoolInner};
-use crate::chunks::{
-    Chunk, ChunkStat, Chunks, Inventory, Reservation, StoreError, revision_of, select_chunks,
-};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Inventory, StoreError, revision_of, select_chunks};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, STORES_MAX, StoreSet};
 use crate::slices::{SLICE_ITEMS, pace};
 
@@ -46,7 +44,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     }
 
     /// Returns a number that changes when cached listings become outdated: when a device joins, fails or
-    /// leaves, and when its drain starts or ends.
+    /// leaves, when its drain starts or ends, and when its class changes.
     #[must_use]
     pub fn generation(&self) -> u64 {
         let stores = self.inner.stores.borrow();
@@ -169,7 +167,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         if !is_in_use() {
             self.inner.fences.forget_lane(key);
             self.inner.ordinals.borrow_mut().retain(|lane, _| lane.key != key);
-            let _ = self.inner.reserve_space(LaneId { key, index: 0 }, Reservation::default(), false);
+            self.inner.reservations.borrow_mut().remove(&LaneId { key, index: 0 });
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{Pool, PoolError};
 use crate::chunks::{Chunk, heap_buffer};
-use crate::ids::{LaneId, LaneKey};
+use crate::ids::{DeviceClass, LaneId, LaneKey};
 
 impl<E: Env, D: Disk> Pool<E, D> {
     /// Marks `device` as leaving, or removes that mark. The mark ends when the device is removed from the pool.
@@ -60,11 +60,11 @@ impl<E: Env, D: Disk> Pool<E, D> {
         false
     }
 
-    /// Returns true if a leaving device has a chunk of `lane` with an ordinal in the bit mask `ordinals`.
-    pub(super) fn has_leaving_among(&self, lane: LaneId, ordinals: u64) -> bool {
+    /// Returns true if a device that is leaving, or not of `class`, has a chunk of `lane` with an ordinal in the bit mask
+    /// `ordinals`.
+    pub(super) fn has_leaving_among(&self, lane: LaneId, ordinals: u64, class: DeviceClass) -> bool {
         let (stores, locations) = (self.inner.stores.borrow(), self.inner.locations.borrow());
-        stores
-            .iter()
-            .any(|store| store.is_leaving() && locations.has_chunk_on(lane, ordinals, store.device()))
+        let mut left = stores.iter().filter(|store| store.is_leaving() || !class.includes(store.class()));
+        left.any(|store| locations.chunk_count_on(lane, ordinals, store.device()) > 0)
     }
 }

@@ -189,9 +189,9 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
         self.counts_on(device).any(|counts| counts.has(key))
     }
 
-    /// Returns true if `device` has a chunk of `lane` with an ordinal in the bit mask `ordinals`, even a pending one.
-    pub fn has_chunk_on(&self, lane: LaneId, ordinals: u64, device: Uuid) -> bool {
-        self.counts_on(device).any(|counts| counts.of(lane, ordinals) > 0)
+    /// Returns the part of [`Self::chunk_count`] that is on `device`.
+    pub fn chunk_count_on(&self, lane: LaneId, ordinals: u64, device: Uuid) -> u32 {
+        self.counts_on(device).map(|counts| counts.of(lane, ordinals)).sum()
     }
 
     fn counts_on(&self, device: Uuid) -> impl Iterator<Item = &Counts> {

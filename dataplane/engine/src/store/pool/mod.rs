@@ -9,11 +9,14 @@
 //! A chunk stays on its device until it is deleted. To empty a device, the pool marks it as leaving (`leaving.rs`), and
 //! the lanes replace their chunks there by copies.
 //!
+//! Each device has a class, and a lane's store uses only the devices of one class (`classes.rs`).
+//!
 //! Lanes can reserve slots with [`Chunks::reserve_space`]. When no slot is free, a lane sends a GC request to
 //! the other lanes with [`Chunks::request_gc`].
 
 mod capacity;
 mod chunk;
+mod classes;
 mod device;
 mod error;
 mod fencing;
@@ -46,7 +49,7 @@ use crate::chunks::{
     StoreInfo, revision_of,
 };
 use crate::format::store::Label;
-use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret, StoreSet};
+use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret, StoreSet};
 use crate::protocol::PAGE_CHUNKS_MAX;
 pub use capacity::Capacity;
 use chunk::ChunkLocation;
@@ -89,7 +92,8 @@ struct PoolInner<E, D> {
     detached: WaitList,
     locations: RefCell<ChunkLocations<E, D>>,
     reservations: RefCell<Reservations>,
-    recent: RefCell<RecentChunks>,
+    /// By the class that was asked for.
+    recent: RefCell<BTreeMap<DeviceClass, RecentChunks>>,
     gc_requests: Rc<GcRequests>,
     repairs: AnnouncedRepairs,
     fences: LaneFences,
@@ -112,6 +116,8 @@ struct PlacementHint {
     is_urgent: bool,
     /// Devices to avoid.
     avoid: SmallVec<[Uuid; 4]>,
+    /// The class that the device must belong to.
+    class: DeviceClass,
 }
 
 impl<E: Env, D: Disk> Pool<E, D> {
@@ -168,12 +174,12 @@ impl<E: Env, D: Disk> Pool<E, D> {
         self.devices().iter().map(|device| device.local().expect("this reactor drives the device")).collect()
     }
 
-    /// Returns the number of devices that accept new chunks, whether or not they have free space.
+    /// Returns the number of devices of `class` that accept new chunks, whether or not they have free space.
     #[must_use]
-    pub fn writable_devices(&self) -> usize {
-        let stores = self.inner.stores.borrow();
-        let unresponsive_devices = self.inner.unresponsive_devices();
-        stores
+    pub fn writable_devices(&self, class: DeviceClass) -> usize {
+        let (members, unresponsive_devices) =
+            (self.inner.members(class), self.inner.unresponsive_devices(class));
+        members
             .iter()
             .filter(|store| store.is_open() && !unresponsive_devices.contains(&store.device()))
             .count()
@@ -183,14 +189,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     #[must_use]
     pub fn accepts_chunks(&self, device: Uuid) -> bool {
         self.inner.store(device).is_ok_and(|store| store.is_open())
-            && !self.inner.unresponsive_devices().contains(&device)
-    }
-
-    /// Returns the number of chunks that lanes have reserved but not yet created. Other lanes cannot use
-    /// these free slots.
-    #[must_use]
-    pub fn reserved_chunks(&self) -> u64 {
-        self.inner.outstanding()
+            && !self.inner.unresponsive_devices(DeviceClass::ANY).contains(&device)
     }
 
     /// Closes a store to new chunks. Its existing chunks stay.
@@ -211,12 +210,12 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Ok(())
     }
 
-    /// Adds a store of the pool's own reactor like [`Self::adopt`].
+    /// Adds a store of the pool's own reactor like [`Self::adopt`], with the class [`DeviceClass::SSD`].
     ///
     /// # Errors
     /// As [`Self::adopt`].
     pub async fn add(&self, store: ChunkStore<E, D>) -> Result<Vec<ChunkId>, PoolError> {
-        self.adopt(self.inner.driver.attach(store)).await
+        self.adopt(self.inner.driver.attach(store), DeviceClass::SSD).await
     }
 
     /// Adds a store of any reactor, and its chunks. Several stores may be added at once. Returns the IDs that another
@@ -224,9 +223,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
     ///
     /// # Errors
     /// [`PoolError`]; the store is then released. The pool may have adopted its fences, but none of its chunks.
-    pub async fn adopt(&self, mut attachment: Attachment) -> Result<Vec<ChunkId>, PoolError> {
+    pub async fn adopt(
+        &self,
+        mut attachment: Attachment,
+        class: DeviceClass,
+    ) -> Result<Vec<ChunkId>, PoolError> {
         let (inner, fences) = (&self.inner, std::mem::take(&mut attachment.fences));
-        let store = PoolDevice::new(&inner.driver, &inner.detacher, attachment);
+        let store = PoolDevice::new(&inner.driver, &inner.detacher, attachment, class);
         let device = store.device();
         inner.fits(&store.info()).inspect_err(|_| inner.detach(&store, BTreeSet::new()))?;
         // From here on the store receives every new fence, but no chunks yet.
@@ -289,6 +292,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         secret: SegmentSecret,
         reserve: Reserve,
         hint: PlacementHint,
+        store_class: Option<Rc<Cell<DeviceClass>>>,
     ) -> DetachOnDrop<Result<PoolChunk<E, D>, StoreError>> {
         let location = self.inner.claim(id);
         let inner = Rc::clone(&self.inner);
@@ -302,7 +306,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             match created {
                 Ok((device, record)) => {
                     locations.set_device(&location, &device, record);
-                    Ok(PoolChunk { location })
+                    Ok(PoolChunk { location, store_class })
                 }
                 Err(error) => {
                     locations.remove(&location);
@@ -398,10 +402,10 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         self.ordinals.borrow().get(&lane).map_or(u64::MAX, |ordinals| ordinals.active)
     }
 
-    /// Returns the devices on which a chunk creation or a fence has timed out, provided that another device is
-    /// responsive. They are avoided until that operation completes.
-    fn unresponsive_devices(&self) -> SmallVec<[Uuid; 4]> {
-        let stores = self.stores.borrow();
+    /// Returns the devices of `class` on which a chunk creation or a fence has timed out, provided that another device of that
+    /// class is responsive. They are avoided until that operation completes.
+    fn unresponsive_devices(&self, class: DeviceClass) -> SmallVec<[Uuid; 4]> {
+        let stores = self.members(class);
         let open = || stores.iter().filter(|store| store.is_open());
         let hangs =
             |store: &Rc<PoolDevice<E, D>>| store.is_unresponsive() || self.fences.is_behind(store.device());
@@ -472,7 +476,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
                 return Err(StoreError::Exists);
             }
             tried.push(store.device());
-            self.recent.borrow_mut().record(store.device(), self.stores.borrow().len());
+            let devices = self.members(hint.class).len();
+            self.recent.borrow_mut().entry(hint.class).or_default().record(store.device(), devices);
             // Publish the device, so that concurrently created replicas of the segment avoid it.
             self.locations.borrow_mut().set_pending(location, Some(store.device()));
             match store.create(label, reserve).await {
@@ -493,7 +498,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             let device = store.device();
             store.is_open() && !excluded.contains(&device) && !self.fences.hides(id.lane.key, device)
         };
-        !self.stores.borrow().iter().any(is_eligible)
+        !self.members(hint.class).iter().any(is_eligible)
     }
 
     /// Returns the store that the placement rule picks for a chunk, other than those already `tried`.
@@ -504,12 +509,13 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         from_reserve: bool,
         hint: &PlacementHint,
     ) -> Option<Rc<PoolDevice<E, D>>> {
+        let promises = self.promises();
         let candidate = |store: &Rc<PoolDevice<E, D>>| {
             let (device, for_hosts) = (store.device(), store.info().free);
             let for_chunk = if from_reserve { store.free_with_reserve() } else { for_hosts };
             let is_usable =
                 store.is_open() && !hint.avoid.contains(&device) && !self.fences.hides(id.lane.key, device);
-            let has_slot = for_chunk > 0 && (from_reserve || self.can_spare(device));
+            let has_slot = for_chunk > 0 && (from_reserve || promises.can_spare(device, |_| true));
             let free = FreeSlots { for_hosts, for_chunk };
             (is_usable && has_slot).then(|| Candidate {
                 device,
@@ -519,11 +525,19 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
                 is_lagging: store.is_lagging(),
             })
         };
-        let candidates: Vec<_> = self.stores.borrow().iter().filter_map(candidate).collect();
+        let candidates: Vec<_> = self.members(hint.class).iter().filter_map(candidate).collect();
+        // A chunk that may go to any flash device leaves the slots alone that a lane of class NVMe has reserved, if it can.
+        let is_harmless = |it: &Candidate| promises.can_spare(it.device, |class| !class.includes(hint.class));
+        let harmless: Vec<_> = candidates.iter().copied().filter(is_harmless).collect();
         let pins = self.pins(id, hint);
         // The replicas of a segment are spread anyway, and need the emptiest devices to fill the pool.
         let is_alone = self.ordinals.borrow().get(&id.lane).is_none_or(|it| it.replicas() == 1);
-        let overused = self.recent.borrow().overused(candidates.len()).filter(|_| is_alone);
+        let overused = self
+            .recent
+            .borrow()
+            .get(&hint.class)
+            .and_then(|it| it.overused(candidates.len()))
+            .filter(|_| is_alone);
         let apart_from = |ordinals| {
             let mut excluded = self.siblings(id, ordinals);
             excluded.extend(tried);
@@ -536,7 +550,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
                 pins: &pins,
                 overused,
             };
-            choose(&request, &candidates)
+            choose(&request, &harmless).or_else(|| choose(&request, &candidates))
         };
         // The policy counts on an ordinal that is not active here only where it is moving to.
         let device = apart_from(u64::MAX).or_else(|| apart_from(self.active_ordinals(id.lane)))?;
@@ -595,23 +609,11 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
     /// Returns the totals of the stores. `failed` is true if all have failed, `free` counts only stores that
     /// accept new chunks, and `device` is the pool's ID.
     fn info(&self) -> StoreInfo {
-        let stores = self.inner.stores.borrow();
-        let infos = || stores.iter().map(|store| (store.info(), store.is_closed()));
-        let unresponsive_devices = self.inner.unresponsive_devices();
-        let open = infos()
-            .filter(|(info, closed)| !closed && !info.failed && !unresponsive_devices.contains(&info.device));
-        StoreInfo {
-            device: self.inner.id,
-            chunk_bytes: infos().map(|(info, _)| info.chunk_bytes).min().unwrap_or(0),
-            align_bytes: infos().map(|(info, _)| info.align_bytes).max().unwrap_or(0),
-            slots: infos().map(|(info, _)| info.slots).sum(),
-            free: open.map(|(info, _)| info.free).sum(),
-            failed: infos().all(|(info, _)| info.failed),
-        }
+        self.info_for(DeviceClass::ANY, 1)
     }
 
     fn device_count(&self) -> usize {
-        self.writable_devices()
+        self.writable_devices(DeviceClass::ANY)
     }
 
     fn announce_repair(&self, lane: LaneId, rank: RepairRank) -> impl Future<Output = bool> + 'static {
@@ -624,11 +626,11 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        ready(self.inner.reserve_space(lane, reservation, force))
+        ready(self.inner.reserve_space(lane, DeviceClass::ANY, reservation, force))
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
-        self.inner.gc_requests.request(lane)
+        self.request_gc_in(DeviceClass::ANY, lane)
     }
 
     fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
@@ -641,7 +643,7 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         epoch: Epoch,
         secret: SegmentSecret,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, secret, Reserve::None, PlacementHint::default())
+        self.begin_create(id, epoch, secret, Reserve::None, PlacementHint::default(), None)
     }
 
     fn create_reserved(
@@ -651,13 +653,13 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         secret: SegmentSecret,
         reserve: Reserve,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, secret, reserve, PlacementHint::default())
+        self.begin_create(id, epoch, secret, reserve, PlacementHint::default(), None)
     }
 
     fn open(&self, id: ChunkId) -> Option<PoolChunk<E, D>> {
         let locations = self.inner.locations.borrow();
         let location = locations.get(&id).filter(|location| self.inner.visible_stat(location).is_some())?;
-        Some(PoolChunk { location: Rc::clone(location) })
+        Some(PoolChunk { location: Rc::clone(location), store_class: None })
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
@@ -690,7 +692,7 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
     }
 
     fn has_leaving_chunks(&self, lane: LaneId) -> bool {
-        self.has_leaving_among(lane, u64::MAX)
+        self.has_leaving_among(lane, u64::MAX, DeviceClass::ANY)
     }
 
     fn revision(&self, key: LaneKey) -> u64 {

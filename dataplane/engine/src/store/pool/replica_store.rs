@@ -17,10 +17,11 @@ use super::reservation::max_segments;
 use super::{PlacementHint, Pool, PoolChunk, PoolInner};
 use crate::chunks::{
     ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, RepairRank, Reservation, Reserve,
-    StoreError, StoreInfo,
+    StoreError, StoreInfo, revision_of,
 };
 use crate::ids::{
-    ChunkId, CreationNumber, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret, StoreSet,
+    ChunkId, CreationNumber, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret,
+    StoreSet,
 };
 
 /// One store of a lane in a pool. Clones refer to the same store.
@@ -31,27 +32,45 @@ pub struct ReplicaStore<E, D> {
     ordinals: Rc<Cell<Ordinals>>,
     /// The lane's chunk size in bytes, or `None` if it has the geometry of the pool's devices.
     chunk_bytes: Option<u32>,
+    /// The class of its devices. Its chunk handles share this cell.
+    class: Rc<Cell<DeviceClass>>,
 }
 
 impl<E, D> Clone for ReplicaStore<E, D> {
     fn clone(&self) -> Self {
-        Self { pool: self.pool.clone(), ordinals: Rc::clone(&self.ordinals), ..*self }
+        Self {
+            pool: self.pool.clone(),
+            ordinals: Rc::clone(&self.ordinals),
+            class: Rc::clone(&self.class),
+            ..*self
+        }
     }
 }
 
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// Returns the pool's info, with its slots counted in segments that have `replicas` replicas on distinct
-    /// devices. If fewer devices accept new chunks, segments have fewer replicas.
+    /// Returns the info of the devices of `class`, with their slots counted in segments that have `replicas` replicas on
+    /// distinct devices. If fewer devices accept new chunks, segments have fewer replicas. The geometry is the whole pool's.
     #[must_use]
-    pub fn info_for(&self, replicas: usize) -> StoreInfo {
-        let all = self.info();
-        if replicas <= 1 {
-            return all;
+    pub fn info_for(&self, class: DeviceClass, replicas: usize) -> StoreInfo {
+        let (stores, members) = (self.inner.stores.borrow(), self.inner.members(class));
+        let (slots, free) = if replicas <= 1 {
+            let unresponsive_devices = self.inner.unresponsive_devices(class);
+            let open =
+                members.iter().filter(|it| it.is_open() && !unresponsive_devices.contains(&it.device()));
+            (members.iter().map(|store| store.info().slots).sum(), open.map(|store| store.info().free).sum())
+        } else {
+            let segments = |slots: Vec<u64>| max_segments(replicas.min(slots.len()), slots) as u32;
+            let slots = members.iter().map(|store| store.info().slots.into()).collect();
+            (segments(slots), segments(self.inner.free(class).into_values().collect()))
+        };
+        StoreInfo {
+            device: self.inner.id,
+            chunk_bytes: stores.iter().map(|store| store.info().chunk_bytes).min().unwrap_or(0),
+            align_bytes: stores.iter().map(|store| store.info().align_bytes).max().unwrap_or(0),
+            slots,
+            free,
+            failed: members.iter().all(|store| store.info().failed),
         }
-        let segments = |slots: Vec<u64>| max_segments(replicas.min(slots.len()), slots) as u32;
-        let stores = self.inner.stores.borrow();
-        let slots = stores.iter().map(|store| store.info().slots.into());
-        StoreInfo { slots: segments(slots.collect()), free: segments(self.inner.free(None)), ..all }
     }
 }
 
@@ -88,7 +107,13 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
     /// `chunk_bytes` and [`LANE_ALIGN_BYTES`](crate::chunks::LANE_ALIGN_BYTES), or else the geometry of the devices.
     #[must_use]
     pub fn new(pool: &Pool<E, D>, store_number: u8, ordinals: Ordinals, chunk_bytes: Option<u32>) -> Self {
-        Self { pool: pool.clone(), store_number, ordinals: Rc::new(Cell::new(ordinals)), chunk_bytes }
+        Self {
+            pool: pool.clone(),
+            store_number,
+            ordinals: Rc::new(Cell::new(ordinals)),
+            chunk_bytes,
+            class: Rc::default(),
+        }
     }
 
     /// Returns the stores of a lane that has all its `replicas` in `pool`, and the geometry of the devices.
@@ -110,17 +135,19 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
         secret: SegmentSecret,
         reserve: Reserve,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        let mut hint = PlacementHint { is_urgent: reserve != Reserve::None, ..PlacementHint::default() };
+        let class = self.class.get();
+        let mut hint =
+            PlacementHint { is_urgent: reserve != Reserve::None, class, ..PlacementHint::default() };
         if epoch >= self.pool.fence_of(id.lane.key) {
             self.pool.inner.ordinals.borrow_mut().insert(id.lane, self.ordinals.get());
         }
         if self.ordinals.get().replicas() > 1 {
             // Prefer one replica fewer to a replica on an unresponsive device.
-            hint.avoid = self.pool.inner.unresponsive_devices();
+            hint.avoid = self.pool.inner.unresponsive_devices(class);
             let is_new_log = id.kind == SegmentKind::Log && id.creation == CreationNumber::ORIGINAL;
             hint.log = is_new_log.then_some((epoch, StoreSet(self.ordinals.get().active)));
         }
-        self.pool.begin_create(id, epoch, secret, reserve, hint)
+        self.pool.begin_create(id, epoch, secret, reserve, hint, Some(Rc::clone(&self.class)))
     }
 
     /// Returns how complete a listing of lane `key` is.
@@ -143,12 +170,16 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     type Chunk = PoolChunk<E, D>;
 
     fn info(&self) -> StoreInfo {
-        let info = self.pool.info_for(self.ordinals.get().replicas());
+        let info = self.pool.info_for(self.class.get(), self.ordinals.get().replicas());
         self.chunk_bytes.map_or(info, |chunk_bytes| info.for_lane(chunk_bytes))
     }
 
+    fn set_class(&self, class: DeviceClass) {
+        self.class.set(class);
+    }
+
     fn can_hold(&self, existing: u64) -> bool {
-        self.ordinals.get().has_device(self.pool.writable_devices(), existing)
+        self.ordinals.get().has_device(self.pool.writable_devices(self.class.get()), existing)
             && self.chunk_bytes.is_none_or(|bytes| self.pool.info().suits(bytes))
     }
 
@@ -157,7 +188,7 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     }
 
     fn device_count(&self) -> usize {
-        self.pool.device_count()
+        self.pool.writable_devices(self.class.get())
     }
 
     fn announce_repair(&self, lane: LaneId, rank: RepairRank) -> impl Future<Output = bool> + 'static {
@@ -171,15 +202,16 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
         self.pool.inner.ordinals.borrow_mut().insert(lane, self.ordinals.get());
-        self.pool.reserve_space(
+        ready(self.pool.inner.reserve_space(
             lane,
+            self.class.get(),
             Reservation { replicas: self.ordinals.get().replicas() as u8, ..reservation },
             force,
-        )
+        ))
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
-        self.pool.request_gc(lane)
+        self.pool.request_gc_in(self.class.get(), lane)
     }
 
     fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
@@ -206,7 +238,7 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     }
 
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {
-        self.pool.open(id)
+        Some(PoolChunk { store_class: Some(Rc::clone(&self.class)), ..self.pool.open(id)? })
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
@@ -238,11 +270,11 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     }
 
     fn has_leaving_chunks(&self, lane: LaneId) -> bool {
-        self.pool.has_leaving_among(lane, 1 << self.store_number)
+        self.pool.has_leaving_among(lane, 1 << self.store_number, self.class.get())
     }
 
     fn revision(&self, key: LaneKey) -> u64 {
-        self.pool.revision(key)
+        revision_of([self.pool.revision(key), self.class.get().0.into()])
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {

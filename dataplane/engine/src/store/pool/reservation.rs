@@ -10,116 +10,166 @@
 //! with `f_i` free slots each: they do if and only if, for every `k`, the first `k` segments need at most
 //! `sum(min(f_i, k))` slots. Between two values of `k` at which the replica count changes, the left side is
 //! linear and the right side concave, so it suffices to check those values.
+//!
+//! A reservation is for the devices of one class. The devices of each class must have the space for the reservations of that
+//! class together with those of the classes that it includes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::{Pool, PoolInner};
 use crate::chunks::{Ordinals, Reservation};
-use crate::ids::{ChunkId, LaneId};
+use crate::ids::{ChunkId, DeviceClass, LaneId};
 
-/// The space reservation of each lane.
-pub(super) type Reservations = BTreeMap<LaneId, Reservation>;
+/// The space reservation of each lane, and the class of the devices that it is for.
+pub(super) type Reservations = BTreeMap<LaneId, (DeviceClass, Reservation)>;
 
 /// The number of outstanding reserved segments, by replica count.
 pub(super) type Demands = BTreeMap<u8, u64>;
 
+/// For each class that has a reservation: its demands, and the free slots of its devices.
+pub(super) struct Promises(Vec<(DeviceClass, Demands, BTreeMap<Uuid, u64>)>);
+
+impl Promises {
+    /// Returns true if the reservations of the `classes` can still be satisfied after one more slot of `device` is allocated.
+    pub fn can_spare(&self, device: Uuid, classes: impl Fn(DeviceClass) -> bool) -> bool {
+        let mut concerned =
+            self.0.iter().filter(|(class, _, free)| classes(*class) && free.contains_key(&device));
+        concerned.all(|(_, demands, free)| {
+            let left = free.iter().map(|(other, slots)| slots.saturating_sub((*other == device).into()));
+            is_placeable(demands, &left.collect::<Vec<_>>())
+        })
+    }
+}
+
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// Reserves `segments` for a lane that has `ordinals` here, whether or not the space is available. A node does that for each
-    /// reservation from before its restart, before it serves any lane. The lane's next request replaces the reservation.
-    pub fn restore_reservation(&self, lane: LaneId, segments: u32, ordinals: Ordinals) {
+    /// Reserves `segments` on the devices of `class` for a lane that has `ordinals` here, whether or not the space is available.
+    /// A node does that for each reservation from before its restart, before it serves any lane. The lane's next request
+    /// replaces the reservation.
+    pub fn restore_reservation(&self, lane: LaneId, class: DeviceClass, segments: u32, ordinals: Ordinals) {
         self.inner.ordinals.borrow_mut().insert(lane, ordinals);
         let reservation = Reservation { segments, replicas: ordinals.replicas() as u8 };
-        self.inner.reserve_space(lane, reservation, true).expect("a forced reservation succeeds");
+        self.inner.reserve_space(lane, class, reservation, true).expect("a forced reservation succeeds");
+    }
+
+    /// Returns the number of chunks that the lanes within `class` have reserved but not yet created. Other lanes cannot use
+    /// these free slots.
+    #[must_use]
+    pub fn reserved_chunks(&self, class: DeviceClass) -> u64 {
+        self.inner.demands(class).into_iter().map(|(replicas, segments)| u64::from(replicas) * segments).sum()
     }
 }
 
 impl<E: Env, D: Disk> PoolInner<E, D> {
-    /// Replaces the space reservation of `lane`. With `force`, succeeds even if the space is not available
-    /// now.
+    /// Replaces the space reservation of `lane` by one on the devices of `class`. With `force`, succeeds even if the space is
+    /// not available now.
     ///
     /// # Errors
     /// The largest number of segments that could have been reserved. The previous reservation remains.
-    pub fn reserve_space(&self, lane: LaneId, reservation: Reservation, force: bool) -> Result<(), u32> {
-        let before = self.reservations.borrow().get(&lane).copied().unwrap_or_default();
+    pub fn reserve_space(
+        &self,
+        lane: LaneId,
+        class: DeviceClass,
+        reservation: Reservation,
+        force: bool,
+    ) -> Result<(), u32> {
+        let before = self.reservations.borrow().get(&lane).copied();
+        let granted = before.map_or(0, |(_, before)| before.segments);
         if reservation.segments == 0 {
             self.reservations.borrow_mut().remove(&lane);
             return Ok(());
         }
-        if force || reservation.segments <= before.segments {
-            self.reservations.borrow_mut().insert(lane, reservation);
+        if force || reservation.segments <= granted {
+            self.reservations.borrow_mut().insert(lane, (class, reservation));
             return Ok(());
         }
-        if self.try_reserve(lane, reservation) {
+        if self.try_reserve(lane, class, reservation) {
             return Ok(());
         }
-        let (mut low, mut high) = (before.segments, reservation.segments);
+        let (mut low, mut high) = (granted, reservation.segments);
         while high - low > 1 {
             let segments = low + (high - low) / 2;
-            let fits = self.try_reserve(lane, Reservation { segments, ..reservation });
+            let fits = self.try_reserve(lane, class, Reservation { segments, ..reservation });
             if fits { low = segments } else { high = segments }
         }
-        if before.segments == 0 {
-            self.reservations.borrow_mut().remove(&lane);
-        } else {
-            self.reservations.borrow_mut().insert(lane, before);
-        }
+        match before {
+            Some(before) => self.reservations.borrow_mut().insert(lane, before),
+            None => self.reservations.borrow_mut().remove(&lane),
+        };
         Err(low)
     }
 
-    /// Records a reservation. Returns true if all reservations can still be satisfied.
-    fn try_reserve(&self, lane: LaneId, reservation: Reservation) -> bool {
-        self.reservations.borrow_mut().insert(lane, reservation);
-        is_placeable(&self.demands(), &self.free(None))
+    /// Records a reservation. Returns true if all reservations that compete with it can still be satisfied.
+    fn try_reserve(&self, lane: LaneId, class: DeviceClass, reservation: Reservation) -> bool {
+        self.reservations.borrow_mut().insert(lane, (class, reservation));
+        let mut enclosing = self.reserved_classes().into_iter().filter(|it| it.includes(class));
+        enclosing.all(|it| is_placeable(&self.demands(it), &Vec::from_iter(self.free(it).into_values())))
     }
 
-    /// Returns the segments that lanes have reserved but not yet created.
+    /// Returns the classes for which lanes have reserved space.
+    pub fn reserved_classes(&self) -> BTreeSet<DeviceClass> {
+        let mut classes = BTreeSet::new();
+        classes.extend(self.reservations.borrow().values().map(|(class, _)| *class));
+        classes
+    }
+
+    /// Returns the segments that the lanes within `class` have reserved but not yet created.
     ///
     /// With fewer working devices than replicas, a segment gets one replica on each. Demanding more could
     /// never be satisfied, and would leave no space for any other lane.
-    pub fn demands(&self) -> Demands {
-        let stores = self.stores.borrow();
-        let devices = stores.iter().filter(|store| store.is_open()).count();
-        let devices = u8::try_from(devices).unwrap_or(u8::MAX);
-        let locations = self.locations.borrow();
+    pub fn demands(&self, class: DeviceClass) -> Demands {
         let mut demands = Demands::new();
-        for (lane, reservation) in self.reservations.borrow().iter() {
-            let replicas = u32::from(reservation.replicas.max(1));
-            let existing = locations.chunk_count(*lane, self.active_ordinals(*lane));
-            let outstanding = reservation.segments.saturating_mul(replicas).saturating_sub(existing);
-            *demands.entry(reservation.replicas.min(devices).max(1)).or_default() +=
-                u64::from(outstanding.div_ceil(replicas));
+        for own in self.reserved_classes().into_iter().filter(|own| class.includes(*own)) {
+            let (devices, foreign) = (self.free(own).len(), self.devices_outside(own));
+            let devices = u8::try_from(devices).unwrap_or(u8::MAX);
+            for (lane, (_, reservation)) in self.reservations.borrow().iter().filter(|(_, it)| it.0 == own) {
+                let replicas = u32::from(reservation.replicas.max(1));
+                let outstanding = reservation
+                    .segments
+                    .saturating_mul(replicas)
+                    .saturating_sub(self.chunks_except(*lane, &foreign));
+                *demands.entry(reservation.replicas.min(devices).max(1)).or_default() +=
+                    u64::from(outstanding.div_ceil(replicas));
+            }
         }
         demands
     }
 
-    /// Returns the free slots of each device that accepts chunks, with one slot deducted for `taken`.
-    pub fn free(&self, taken: Option<Uuid>) -> Vec<u64> {
-        let stores = self.stores.borrow();
-        let writable = stores.iter().filter(|store| !store.is_closed());
-        let infos = writable.map(|store| store.info()).filter(|info| !info.failed);
-        infos.map(|info| u64::from(info.free.saturating_sub(u32::from(taken == Some(info.device))))).collect()
-    }
-
-    /// Returns the number of chunks that lanes have reserved but not yet created.
-    pub fn outstanding(&self) -> u64 {
-        self.demands().into_iter().map(|(replicas, segments)| u64::from(replicas) * segments).sum()
+    /// Returns the free slots of each device of `class` that accepts chunks.
+    pub fn free(&self, class: DeviceClass) -> BTreeMap<Uuid, u64> {
+        let open = self.members(class).into_iter().filter(|store| store.is_open());
+        open.map(|store| (store.device(), store.info().free.into())).collect()
     }
 
     /// Returns true if chunk `id`, which must already be claimed, is within its lane's reservation.
     pub fn is_reserved(&self, id: ChunkId) -> bool {
         let reservation = self.reservations.borrow().get(&id.lane).copied();
-        reservation.is_some_and(|reservation| {
-            self.locations.borrow().chunk_count(id.lane, self.active_ordinals(id.lane))
+        reservation.is_some_and(|(class, reservation)| {
+            self.chunks_except(id.lane, &self.devices_outside(class))
                 <= reservation.segments.saturating_mul(reservation.replicas.into())
         })
     }
 
-    /// Returns true if all reservations can still be satisfied after one more slot of `device` is allocated.
-    pub fn can_spare(&self, device: Uuid) -> bool {
-        self.reservations.borrow().is_empty() || is_placeable(&self.demands(), &self.free(Some(device)))
+    /// Returns what the reservations demand now.
+    pub fn promises(&self) -> Promises {
+        Promises(
+            self.reserved_classes().into_iter().map(|it| (it, self.demands(it), self.free(it))).collect(),
+        )
+    }
+
+    fn devices_outside(&self, class: DeviceClass) -> Vec<Uuid> {
+        let stores = self.stores.borrow();
+        stores.iter().filter(|store| !class.includes(store.class())).map(|store| store.device()).collect()
+    }
+
+    /// Returns the number of chunks that count against the reservation of `lane`. Those on the `foreign` devices do not, because
+    /// they have yet to move into the reservation.
+    fn chunks_except(&self, lane: LaneId, foreign: &[Uuid]) -> u32 {
+        let (locations, ordinals) = (self.locations.borrow(), self.active_ordinals(lane));
+        let outside = foreign.iter().map(|device| locations.chunk_count_on(lane, ordinals, *device)).sum();
+        locations.chunk_count(lane, ordinals).saturating_sub(outside)
     }
 }
 

@@ -13,7 +13,7 @@ use ashlar_engine::format::scan::scan;
 use ashlar_engine::format::store::{
     Content, HEADER_BYTES, Label, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
-use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind, SegmentSecret};
+use ashlar_engine::ids::{ChunkId, DeviceClass, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::testing::is_valid_stripe;
 use ashlar_env::Clock;
@@ -264,8 +264,11 @@ async fn check_space_accounting(
         ));
     }
     let free: u64 = pool.stores().iter().map(|store| u64::from(store.free_with_reserve())).sum();
-    if pool.reserved_chunks() > free {
-        return Err(format!("{} chunks are reserved, but only {free} are free", pool.reserved_chunks()));
+    if pool.reserved_chunks(DeviceClass::ANY) > free {
+        return Err(format!(
+            "{} chunks are reserved, but only {free} are free",
+            pool.reserved_chunks(DeviceClass::ANY)
+        ));
     }
     Ok(())
 }

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, Ordinals, Reserve, StoreError};
 use ashlar_engine::encryption::XtsKey;
-use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
+use ashlar_engine::ids::{
+    ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret,
+};
 use ashlar_engine::lane::{DefragmentationConfig, Lane, LaneConfig, LaneError, Recovery, Stores};
 use ashlar_engine::log::{Commit, Coordinator, Doubt, Inventory, LaneRecord, LocalCoordinator, LogConfig};
 use ashlar_engine::map::Shape;
@@ -433,7 +435,7 @@ impl World {
                 reactor.driver.set_read_handle(store.device(), Some(disk));
             }
         }
-        pool.adopt(driver.attach(store)).await.expect("the disks have the same geometry");
+        pool.adopt(driver.attach(store), DeviceClass::SSD).await.expect("the disks have the same geometry");
     }
 
     pub async fn create(&self, stores: &[Store]) -> SimLane {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{LaneId, LaneKey};
+use ashlar_engine::ids::{DeviceClass, LaneId, LaneKey};
 use ashlar_engine::lane::{LaneConfig, LaneError};
 use ashlar_engine::remote::AnyPool;
 use ashlar_env::disk::{Disk, DiskError, Durability};
@@ -62,7 +62,7 @@ fn thin_volumes_fill_the_usable_capacity() {
     for (slots, replicas, lanes) in pools {
         run(1, config(), slots, replicas, |world| async move {
             let pool = world.format_pool().await;
-            let capacity = || pool.capacity(replicas as u8, &BTreeMap::new());
+            let capacity = || pool.capacity(DeviceClass::ANY, replicas as u8, &BTreeMap::new());
             let possible_bytes = capacity().free_bytes;
             let mut open = Vec::new();
             for at in 0..lanes {
@@ -92,7 +92,7 @@ fn largest_thick_volume_is_writable_without_using_the_gc_reserve() {
         let rejected = lane.create_thick_volume(id(1), 1 << 30).await;
         let Err(LaneError::ReservationRefused { bytes_max, .. }) = rejected else { panic!("{rejected:?}") };
         let volume = lane.create_thick_volume(id(1), bytes_max).await.unwrap();
-        assert_eq!(pool.capacity(2, &BTreeMap::new()).free_bytes, 0);
+        assert_eq!(pool.capacity(DeviceClass::ANY, 2, &BTreeMap::new()).free_bytes, 0);
         for at in 0..bytes_max / WRITE_BYTES {
             write(&lane, volume, at * WRITE_BYTES, WRITE_BYTES as usize, 1).await;
         }
@@ -107,7 +107,7 @@ fn capacity_excludes_space_that_cannot_be_replicated() {
         let pool = world.format_pool().await;
         let [large, small] = [0, 1].map(|at| pool.stores()[at].info());
         let free_slots = |replicas, reclaimable: &BTreeMap<_, _>| {
-            pool.capacity(replicas, reclaimable).free_bytes / u64::from(small.chunk_bytes)
+            pool.capacity(DeviceClass::ANY, replicas, reclaimable).free_bytes / u64::from(small.chunk_bytes)
         };
         assert_eq!(free_slots(1, &BTreeMap::new()), u64::from(large.free + small.free));
         assert_eq!(free_slots(2, &BTreeMap::new()), u64::from(2 * small.free));

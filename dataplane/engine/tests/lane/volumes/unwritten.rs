@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Compression, LaneConfig, LaneError, RebuildBudget};
 use ashlar_engine::lane_set::{LanePlacement, LaneSet, UnwrittenLane};
 use ashlar_engine::log::{Commit, CommitError, Coordinator, LaneRecord, LocalCoordinator};
@@ -365,7 +365,7 @@ fn first_writes_to_a_full_pool_fail_without_using_the_gc_reserve() {
             "{written:?}"
         );
         assert_eq!(written.iter().flatten().count(), free / 4);
-        assert_eq!((chunks(&lane_set), lane_set.pool().reserved_chunks()), (free / 4 * 4, 0));
+        assert_eq!((chunks(&lane_set), lane_set.pool().reserved_chunks(DeviceClass::ANY)), (free / 4 * 4, 0));
         assert!(lane_set.reports().await.values().all(|report| report.reclaimable_bytes == 0));
 
         assert_eq!(write(&lane_set, KEY).await, Err(DiskError::NoSpace));

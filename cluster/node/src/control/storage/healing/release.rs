@@ -52,7 +52,7 @@ impl Releases {
             let has_idled = idle_since.is_some_and(|since| now.since(since) >= SPARE_IDLE_TIME);
             // An operator may be waiting to remove the node of a spare.
             let is_departing = |store: &Store| {
-                !survey.state.placer().is_working(store.node)
+                !survey.state.placer().works_for(store.node, group.class_of(store))
                     || survey.state.membership().is_leaving(store.node)
             };
             let unwanted =

@@ -2,12 +2,15 @@
 //!
 //! Each value is compared with the committed one, so a report that is lost is repeated, and an idle node sends none.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::{Env, Instant};
-use ashlar_state::{Action, Group, GroupUsage, NodeReport, State, StoreKind, USAGE_REPORTS_MAX, UsageReport};
+use ashlar_state::{
+    Action, DeviceClass, Group, GroupUsage, NodeReport, State, StoreKind, USAGE_REPORTS_MAX, UsageReport,
+};
 
 use super::{Singleton, Survey};
 use crate::control::storage::dispatch::Dispatcher;
@@ -29,7 +32,7 @@ pub(super) struct UsageReporter {
     task: Singleton,
     last_report: Option<Instant>,
     /// The capacity at the previous poll.
-    capacity_bytes: Option<u64>,
+    capacity_bytes: Option<BTreeMap<DeviceClass, u64>>,
 }
 
 impl UsageReporter {
@@ -51,10 +54,12 @@ impl UsageReporter {
         if self.task.is_running() || !has_storage {
             return Ok(());
         }
-        let capacity_bytes = dispatcher.on_pool(async |pool| pool.usable_bytes()).await?;
+        let known = state.clone();
+        let capacity_bytes = dispatcher.on_pool(async move |pool| pool.usable_bytes(&known)).await?;
         // A device that is being added takes chunks only a moment after its commit.
-        let is_steady = self.capacity_bytes.replace(capacity_bytes) == Some(capacity_bytes);
-        let capacity_bytes = Some(capacity_bytes).filter(|bytes| is_steady && committed != Some(*bytes));
+        let is_steady =
+            self.capacity_bytes.replace(capacity_bytes.clone()).is_some_and(|last| last == capacity_bytes);
+        let capacity_bytes = Some(capacity_bytes).filter(|bytes| is_steady && committed != Some(bytes));
         // The planner acts on these at once.
         let (mut urgent, mut others) = (Vec::new(), Vec::new());
         for (_, group) in survey.served_groups() {
@@ -91,7 +96,12 @@ impl UsageReporter {
             epoch: group.epoch,
             revision: group.revision,
             layout_version: group.layout.version,
-            usage: GroupUsage { converting_from: None, incomplete: 0, ..group.usage.clone() },
+            usage: GroupUsage {
+                converting_from: None,
+                incomplete: 0,
+                rebuild_bytes: 0,
+                ..group.usage.clone()
+            },
         });
         let groups: Vec<_> = reports.take(USAGE_REPORTS_MAX).collect();
         if !groups.is_empty() {

@@ -3,16 +3,17 @@
 //! The owners' [rebuilds](super::rebuild) do all the copying. `docs/design/devices.md` has the design.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_config::Bytes;
 use ashlar_control::service::ControlHandle;
+use ashlar_engine::chunks::StoreInfo;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::store::reserve_slots;
 use ashlar_env::{Clock, Spawn};
-use ashlar_state::{ApiErrorKind, GroupId, OperationKind, Reason, State};
+use ashlar_state::{ApiErrorKind, DeviceClass, GroupId, OperationKind, Reason, State};
 use uuid::Uuid;
 
 use super::{finish, is_shutting_down};
@@ -56,6 +57,7 @@ pub(crate) struct Drainer<P: Platform> {
 /// The data of one lane.
 #[derive(Clone, Copy)]
 struct LaneUsage {
+    class: DeviceClass,
     live_bytes: u64,
     replicas: u8,
 }
@@ -89,9 +91,9 @@ impl<P: Platform> Drainer<P> {
         self.undrainable.borrow_mut().remove(&device);
     }
 
-    /// Checks that the devices other than `device` can hold all live data, and that at least `replicas` of
-    /// them are writable.
-    pub async fn admit(&self, device: Uuid, replicas: usize) -> Result<(), Reason> {
+    /// Checks for each class in `replicas` that its devices other than `device` can hold its live data, and that at least
+    /// that many of them are writable.
+    pub async fn admit(&self, device: Uuid, replicas: BTreeMap<DeviceClass, usize>) -> Result<(), Reason> {
         let usage = self.dispatcher.on_all(async |engine| {
             let stored =
                 engine.lanes().reports().await.into_iter().filter(|(_, lane)| lane.physical_bytes > 0);
@@ -100,13 +102,22 @@ impl<P: Platform> Drainer<P> {
         let (lanes, state) = (usage.await?.concat(), self.control.state());
         let usage_of = |(key, live_bytes): (LaneKey, u64)| {
             let (_, group) = state.catalog().group_of_lane(GroupId(key.0))?;
-            Some(LaneUsage { live_bytes, replicas: group.layout.regular_count(state.local_node()) as u8 })
+            let node = state.local_node();
+            Some(LaneUsage {
+                class: group.class_on(node),
+                live_bytes,
+                replicas: group.layout.regular_count(node) as u8,
+            })
         };
         let usage: Vec<_> = lanes.into_iter().filter_map(usage_of).collect();
         let node = state.membership().node_name(state.local_node());
-        self.dispatcher
-            .on_pool(async move |pool| check_capacity(pool.chunks(), device, &node, replicas, &usage))
-            .await?
+        let checked = self.dispatcher.on_pool(async move |pool| {
+            check_present(pool.chunks(), device)?;
+            let check =
+                |(class, replicas)| check_capacity(pool.chunks(), device, &node, class, replicas, &usage);
+            replicas.into_iter().try_for_each(check)
+        });
+        checked.await?
     }
 
     /// Checks that a drained device is empty, and keeps it so. The control plane removes it next.
@@ -266,14 +277,24 @@ impl<P: Platform> Drainer<P> {
     /// Closes `device` to new chunks, and compacts until its chunks fit on the other devices or compaction
     /// stalls. Devices in use fill up with overwritten data. Returns the number of chunks that do not fit.
     async fn make_space(&self, device: Uuid) -> Result<u64, DrainError> {
+        let state = self.control.state();
+        let own = state.devices().all().get(&device).map(|it| it.class);
+        let used = state
+            .catalog()
+            .store_classes(state.local_node())
+            .filter(|it| own.is_some_and(|own| it.includes(own)));
+        // The classes that include the device are nested, and the narrowest has the least space.
+        let class =
+            used.fold(DeviceClass::ANY, |narrowest, it| if narrowest.includes(it) { it } else { narrowest });
         let closed = self.dispatcher.on_pool(async move |pool| {
             pool.chunks().close(device).map_err(|error| error.to_string())?;
-            Ok(shortfall(pool.chunks(), device))
+            Ok(shortfall(pool.chunks(), device, class))
         });
         let (mut lowest, mut stalled_rounds) = (closed.await?.map_err(DrainError::Failed)?, 0);
         while lowest > 0 && stalled_rounds < STALLED_ROUNDS_MAX {
             self.dispatcher.reclaim_space().await?;
-            let current = self.dispatcher.on_pool(async move |pool| shortfall(pool.chunks(), device)).await?;
+            let current =
+                self.dispatcher.on_pool(async move |pool| shortfall(pool.chunks(), device, class)).await?;
             stalled_rounds = if current < lowest { 0 } else { stalled_rounds + 1 };
             lowest = lowest.min(current);
         }
@@ -289,13 +310,7 @@ fn is_any_owner_rebuilding(state: &State, lanes: &BTreeSet<LaneKey>) -> bool {
     running.any(|it| it.kind == OperationKind::RebuildReplicas {} && owners.contains(&it.runner()))
 }
 
-fn check_capacity(
-    pool: &dyn DynChunks,
-    device: Uuid,
-    node: &str,
-    replicas: usize,
-    usage: &[LaneUsage],
-) -> Result<(), Reason> {
+fn check_present(pool: &dyn DynChunks, device: Uuid) -> Result<(), Reason> {
     if !pool.devices().iter().any(|store| store.device() == device) {
         let cause = "the device is missing, so its data cannot be moved";
         return Err(Reason::new(ApiErrorKind::NotFound, cause).hint(
@@ -303,27 +318,41 @@ fn check_capacity(
              which data would be lost",
         ));
     }
-    let remaining = pool.writable_devices() - usize::from(pool.accepts_chunks(device));
+    Ok(())
+}
+
+fn check_capacity(
+    pool: &dyn DynChunks,
+    device: Uuid,
+    node: &str,
+    class: DeviceClass,
+    replicas: usize,
+    usage: &[LaneUsage],
+) -> Result<(), Reason> {
+    let has_other_classes = pool.devices().iter().any(|store| !store.belongs_to(class));
+    let of_class = if has_other_classes { format!(" of class {class}") } else { String::new() };
+    let remaining = pool.writable_devices(class).saturating_sub(pool.accepts_chunks(device).into());
     if remaining < replicas {
-        let cause = format!("groups need {replicas} replicas, but only {remaining} device(s) would remain");
+        let cause =
+            format!("groups need {replicas} replicas, but only {remaining} device(s){of_class} would remain");
         return Err(Reason::new(ApiErrorKind::Conflict, cause)
-            .hint(format!("add another device first: ashlar device add PATH --node {node}")));
+            .hint(format!("add another device{of_class} first: ashlar device add PATH --node {node}")));
     }
-    let others = pool.devices().into_iter().map(|store| store.info());
-    let others: Vec<_> = others.filter(|info| info.device != device && !info.failed).collect();
+    let others = other_devices(pool, device, class);
     let capacity: u64 =
         others.iter().map(|info| u64::from(info.slots.saturating_sub(reserve_slots(info.slots)))).sum();
     let chunk_bytes = others.first().map_or(1, |info| u64::from(info.chunk_bytes));
     let compacted =
         |lane: &LaneUsage| compacted_chunks(lane.live_bytes, chunk_bytes) * u64::from(lane.replicas);
-    let needed = usage.iter().map(compacted).sum::<u64>() + pool.reserved_chunks();
-    if capacity < needed && shortfall(pool, device) > 0 {
+    let needed = usage.iter().filter(|lane| class.includes(lane.class)).map(compacted).sum::<u64>()
+        + pool.reserved_chunks(class);
+    if capacity < needed && shortfall(pool, device, class) > 0 {
         let [needed, capacity] = [needed, capacity].map(|chunks| Bytes::new(chunks * chunk_bytes).rounded());
         let cause = format!(
-            "stored data and reservations need {needed}, but the remaining devices hold only {capacity}"
+            "stored data and reservations need {needed}, but the remaining devices{of_class} hold only {capacity}"
         );
         return Err(Reason::new(ApiErrorKind::NoSpace, cause)
-            .hint(format!("add a device to node {node} first, or delete data")));
+            .hint(format!("add a device{of_class} to node {node} first, or delete data")));
     }
     Ok(())
 }
@@ -334,10 +363,14 @@ const fn compacted_chunks(live_bytes: u64, chunk_bytes: u64) -> u64 {
     (live_bytes + live_bytes / 15).div_ceil(chunk_bytes) + OPEN_CHUNKS
 }
 
-/// Returns how many chunks of `device` do not fit into the unreserved free slots of the other devices.
-fn shortfall(pool: &dyn DynChunks, device: Uuid) -> u64 {
-    let stores = pool.devices();
-    let others = stores.iter().map(|store| store.info()).filter(|info| info.device != device && !info.failed);
-    let free: u64 = others.map(|info| u64::from(info.free)).sum();
-    (pool.chunks_on(device) as u64).saturating_sub(free.saturating_sub(pool.reserved_chunks()))
+/// Returns the working devices of `class` other than `device`.
+fn other_devices(pool: &dyn DynChunks, device: Uuid, class: DeviceClass) -> Vec<StoreInfo> {
+    let members = pool.devices().into_iter().filter(|store| store.belongs_to(class));
+    members.map(|store| store.info()).filter(|info| info.device != device && !info.failed).collect()
+}
+
+/// Returns how many chunks of `device` do not fit into the unreserved free slots of the other devices of `class`.
+fn shortfall(pool: &dyn DynChunks, device: Uuid, class: DeviceClass) -> u64 {
+    let free: u64 = other_devices(pool, device, class).iter().map(|info| u64::from(info.free)).sum();
+    (pool.chunks_on(device) as u64).saturating_sub(free.saturating_sub(pool.reserved_chunks(class)))
 }

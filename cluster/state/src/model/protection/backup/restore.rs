@@ -5,7 +5,7 @@ use std::ops::{Not, Range};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{Compression, ErasureCode, FailureDomain, Labels};
+use crate::{Compression, DeviceClass, ErasureCode, FailureDomain, Labels, NodeSelector};
 
 const VOLUMES_MAX: usize = 64;
 
@@ -27,6 +27,15 @@ pub struct RestoreOptions {
     /// The failure domain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure_domain: Option<FailureDomain>,
+    /// The device class.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub class: Option<DeviceClass>,
+    /// The node selector.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_selector: Option<NodeSelector>,
+    /// Whether the group loses its original node selector.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub any_node: bool,
     /// The compression.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,

@@ -74,6 +74,10 @@ sub properties {
         'ashlar-ec' => $string->('Erasure code of new disks, such as 4+2.', pattern => '[1-9][0-9]?\+[1-3]'),
         'ashlar-failure-domain' => $string->(
             'Failure domain of new disks: device, node, or a node label.', pattern => '\S+'),
+        'ashlar-class' => $string->(
+            'Device class of new disks, such as nvme, flash or hdd.', pattern => '[a-z][a-z0-9_-]{0,23}'),
+        'ashlar-node-selector' => $string->(
+            'Labels of the Ashlar nodes that store new disks, such as zone=a.', pattern => '\S{1,200}'),
         'ashlar-compress' => $string->('Compression of new disks.', enum => [qw(none lz4 zstd)]),
         'ashlar-dedup' => $string->(
             "Dedup domain of new disks, without the project's prefix.", pattern => '[A-Za-z0-9._-]+'),

@@ -8,7 +8,7 @@ use File::Path qw(make_path);
 use File::Temp ();
 use IO::Select ();
 use IPC::Open3 qw(open3);
-use List::Util qw(max min);
+use List::Util qw(all max min sum0);
 use Symbol qw(gensym);
 
 # The prefix of all absolute paths. Tests give each host its own.
@@ -68,7 +68,7 @@ sub connect_options($self) {
 sub policy_options($self) {
     my $config = $self->{config};
     my @options = map { "--$_=" . $config->{"ashlar-$_"} }
-        grep { defined $config->{"ashlar-$_"} } qw(replicas ec failure-domain compress);
+        grep { defined $config->{"ashlar-$_"} } qw(replicas ec failure-domain class node-selector compress);
     push @options, "--dedup=$self->{project}.$config->{'ashlar-dedup'}" if defined $config->{'ashlar-dedup'};
     push @options, '--encrypt' if $config->{'ashlar-encrypt'};
     return @options;
@@ -148,8 +148,16 @@ sub _project_view($self) {
 # Returns the used and the available bytes. The disks are full when the cluster is, or when the quota is reached.
 sub capacity($self) {
     local $self->{timeout_seconds} = min($self->{timeout_seconds}, $STATUS_TIMEOUT_SECONDS);
-    my ($project, $cluster) = ($self->_project_view, $self->run('status')->{capacity});
+    my ($project, $status) = ($self->_project_view, $self->run('status'));
+    my ($class, $selector) = $self->{config}->@{qw(ashlar-class ashlar-node-selector)};
+    my $cluster = $status->{capacity}{classes}{ $class // $status->{capacity}{default_class} }
+        // { usable_free_bytes => 0, default_replicas => 1, node_free_bytes => {} };
     my $free = $cluster->{usable_free_bytes} // die "no storage node reports its free space; check 'ashlar status'\n";
+    if (defined $selector) {
+        my $by_node = $cluster->{node_free_bytes};
+        my @selected = grep { _matches($selector, $_->{labels}) } $status->{nodes}->@*;
+        $free = int($free * sum0(map { $by_node->{ $_->{name} } // 0 } @selected) / (sum0(values %$by_node) || 1));
+    }
     my ($data, $parity) = ($self->{config}{'ashlar-ec'} // '') =~ /\A([1-9]\d*)\+(\d+)\z/a;
     my $copies = $data ? ($data + $parity) / $data : $self->{config}{'ashlar-replicas'};
     $free = int($free * $cluster->{default_replicas} / $copies) if $copies;
@@ -159,6 +167,15 @@ sub capacity($self) {
     my $width = $data ? $data + $parity : $copies || $cluster->{default_replicas} || 1;
     my $left = max($quota - $project->{charged_bytes} - $width * (128 << 20), 0);
     return ($project->{provisioned_bytes}, min($free, int($left * 4 / 5 / ($copies || $width))));
+}
+
+# Returns true if the labels of a node meet all conditions of a selector.
+sub _matches($selector, $labels) {
+    return all {
+        my ($not, $key, $operator, $value) = /\A(!?)([^!=]*)(?:(!?=)(.*))?\z/s or return 0;
+        my $is_found = exists $labels->{$key} && (!$operator || $labels->{$key} eq $value);
+        $is_found xor ($not || ($operator // '') eq '!=');
+    } split /,/, $selector;
 }
 
 # Applies changes of the sensitive properties, in which undef means deletion. Changes nothing unless the cluster
