@@ -165,7 +165,8 @@ fn row(nodes: u64, case @ (redundancy, domain, mean_gib): Case) -> String {
         let whole = supersets(0, all, failures).len();
         format!("{} | {}", percent(any, whole), percent(worst, whole))
     });
-    let counts: BTreeSet<_> = groups().map(|group| group.layout.copysets.len()).collect();
+    let count_of = |group: &Group| group.layout.copysets.len().max(group.shard_layout.copysets.len());
+    let counts: BTreeSet<_> = groups().map(count_of).collect();
     let copysets = match (counts.first(), counts.last()) {
         (Some(fewest), Some(most)) if fewest < most => format!("{fewest} to {most}"),
         (count, _) => count.unwrap_or(&0).to_string(),

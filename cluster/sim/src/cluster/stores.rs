@@ -252,7 +252,9 @@ pub fn wide_stripes(test: &str, seed: u64) -> Measured {
         (group.erasure_code, group.is_thin) = ("2+1".parse().ok(), true);
         for node in nodes {
             (node.repair.grace, node.placement.rebalance) = (Duration::from_secs(2), false);
-            (node.placement.spread_size, node.lanes.checkpoint_bytes) = (Bytes::new(SPREAD_BYTES), 512 << 10);
+            // A shard has half of the data.
+            (node.placement.spread_size, node.lanes.checkpoint_bytes) =
+                (Bytes::new(SPREAD_BYTES / 2), 512 << 10);
         }
     };
     run_adjusted(test, seed, 7, Planted::default(), adjust, async move |script| {

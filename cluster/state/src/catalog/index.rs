@@ -263,7 +263,7 @@ impl Index {
             self.moving_groups.set(name.clone(), present);
         }
         for kind in group.store_kinds() {
-            let bytes = group.data_bytes(kind) / group.layout_of(kind).copysets.len().max(1) as u64;
+            let bytes = group.used_bytes(kind) / group.layout_of(kind).copysets.len().max(1) as u64;
             if bytes > 0 {
                 self.by_density.set((std::cmp::Reverse(bytes), group.id, kind), present);
             }

@@ -67,7 +67,7 @@ impl Catalog {
         self.index.misplaced_groups.iter().map(|name| (name, &self.groups[name]))
     }
 
-    /// Returns the layouts that have more than `bytes` of data per copyset, the one with the most first.
+    /// Returns the layouts that have more than `bytes` in each store of their average copyset, the one with the most first.
     pub(crate) fn layouts_denser_than(&self, bytes: u64) -> impl Iterator<Item = (GroupId, StoreKind)> {
         let denser = self.index.by_density.iter().take_while(move |(density, ..)| density.0 > bytes);
         denser.map(|(_, id, kind)| (*id, *kind))

@@ -65,7 +65,7 @@ impl Pass<'_> {
             let after = level(&source.load, source.load.bytes.saturating_sub(bytes));
             // A node of a group that has outgrown it is meant to be full. The owner of a wide group reads its own disks.
             let (is_wide, is_replica) =
-                (group.data_bytes(kind) > self.settings.spread_bytes, kind == StoreKind::Replicas);
+                (group.used_bytes(kind) > self.settings.spread_bytes, kind == StoreKind::Replicas);
             let is_bound =
                 group.layout_of(kind).copysets.len() > 1 && (!is_wide || (is_replica && node == group.owner));
             let must_stay = is_bound || (is_replica && group.preferred_owner() == Some(node));

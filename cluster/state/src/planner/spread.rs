@@ -12,8 +12,8 @@ use crate::model::layout::stores::COPYSETS_MAX;
 use crate::{Group, MoveCause, Name, NodeId, StoreKind};
 
 impl<'a> Pass<'a> {
-    /// Gives a further copyset to each group that has more than [`spread_bytes`](super::PlannerSettings::spread_bytes) of
-    /// data per copyset. Its owner then puts new data there.
+    /// Gives a further copyset to each group that has more than [`spread_bytes`](super::PlannerSettings::spread_bytes) in
+    /// the average store of a copyset. Its owner then puts new data there.
     pub fn spread(&mut self) {
         let state = self.state;
         let due: Vec<_> = state.catalog.layouts_denser_than(self.settings.spread_bytes).collect();
@@ -44,9 +44,8 @@ impl<'a> Pass<'a> {
     /// many sources. Then it goes to the node that is in the fewest copysets, and then to the least utilised one.
     fn further_copyset(&self, group: &Group, kind: StoreKind) -> Option<Vec<NodeId>> {
         let layout = group.layout_of(kind);
-        let data_bytes =
-            self.settings.spread_bytes.min(group.data_bytes(kind) / (layout.copysets.len() as u64 + 1));
-        let bytes = data_bytes / u64::from(group.stores_needed_for_reads(kind));
+        let bytes =
+            self.settings.spread_bytes.min(group.used_bytes(kind) / (layout.copysets.len() as u64 + 1));
         let has_space = |node: NodeId| {
             group.admits(node)
                 && self.node(node).is_eligible

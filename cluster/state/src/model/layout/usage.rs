@@ -185,10 +185,12 @@ impl Group {
             .unwrap_or_else(|| saturate(self.snapshots.values().map(Snapshot::size_bytes).sum()))
     }
 
-    /// Returns the size of one copy of the data in the stores of one `kind`, in bytes.
-    pub(crate) fn data_bytes(&self, kind: StoreKind) -> u64 {
-        let part_bytes = if kind == StoreKind::Replicas { self.usage.bytes } else { self.usage.shard_bytes };
-        part_bytes.saturating_mul(self.stores_needed_for_reads(kind).into())
+    /// Returns the size of one replica of the data, or of one shard of each stripe, in bytes.
+    pub(crate) const fn used_bytes(&self, kind: StoreKind) -> u64 {
+        match kind {
+            StoreKind::Replicas => self.usage.bytes,
+            StoreKind::Shards => self.usage.shard_bytes,
+        }
     }
 
     /// Clears the estimate of the data to copy, if nothing is moving or incomplete.

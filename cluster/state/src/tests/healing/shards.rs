@@ -229,8 +229,8 @@ fn stripes_that_outgrow_their_nodes_get_further_copysets() {
 fn stripes_get_a_copyset_for_each_spread_size_and_a_loss_concerns_only_some() {
     let mut world = World::of(&[10_000; 9]);
     world.run(create("2+1", "node"));
-    // With the default of 1 TiB, 2.5 TiB of data need 3 copysets.
-    world.report("db", GroupUsage { shard_bytes: 1280 * GIB, ..GroupUsage::default() });
+    // With the default of 1 TiB, shards of 2.5 TiB need 3 copysets.
+    world.report("db", GroupUsage { shard_bytes: 2560 * GIB, ..GroupUsage::default() });
     world.settle();
     let usage =
         GroupUsage { further_shard_bytes: vec![400 * GIB, 300 * GIB], ..world.group("db").usage.clone() };
