@@ -111,7 +111,11 @@ impl Device {
     fn add_replica(&mut self, segment: SegmentId, kind: SegmentKind, length: u32, tail: &[u8]) -> Result<()> {
         let Some(Label { id, epoch, .. }) = self.newest(SegmentKind::Checkpoint) else { return Ok(()) };
         self.add(
-            Label { id: ChunkId { segment, kind, ordinal: id.ordinal, ..id }, epoch, secret: SECRET },
+            Label {
+                id: ChunkId { segment, kind, store_number: id.store_number, ..id },
+                epoch,
+                secret: SECRET,
+            },
             length,
             tail,
         )
@@ -195,8 +199,9 @@ fn add_segments(
     let count = ((u64::from(gib) << 30) / u64::from(geometry.slot_bytes)).next_multiple_of(2 * width);
     let (first_target, first_stripe) = (first + count / 2 * 3, first + count / 2 * 5);
     // Each device gets the chunks of the store numbers that it has already.
-    let indexes =
-        |kind| devices.iter().filter_map(|it| it.newest(kind)).fold(0, |mask, it| mask | 1 << it.id.ordinal);
+    let indexes = |kind| {
+        devices.iter().filter_map(|it| it.newest(kind)).fold(0, |mask, it| mask | 1 << it.id.store_number)
+    };
     let listed = indexes(if code.is_some() { SegmentKind::Shard } else { SegmentKind::Checkpoint });
     let entry = |id, targets: Option<_>, stripe, live| SegmentRecord {
         chunks: ChunkList::originals(if targets.is_none() { listed } else { 0 }),
@@ -248,13 +253,13 @@ fn add_segments(
                     let id = ChunkId::shard(
                         id.lane,
                         source.stripe.number,
-                        id.ordinal,
-                        id.ordinal,
+                        id.store_number,
+                        id.store_number,
                         CreationNumber::ORIGINAL,
                     );
-                    if id.ordinal == source.index {
+                    if id.store_number == source.index {
                         device.add(Label { id, epoch, secret: SegmentSecret::NONE }, length, &index)?;
-                    } else if source.index == 0 && u64::from(id.ordinal) >= width {
+                    } else if source.index == 0 && u64::from(id.store_number) >= width {
                         device.add(Label { id, epoch, secret: SegmentSecret::NONE }, length, &[])?;
                     }
                 }

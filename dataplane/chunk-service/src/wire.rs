@@ -4,8 +4,8 @@
 //! Every value has exactly one encoding.
 
 use ashlar_engine::chunks::{
-    ChunkAddress, ChunkStat, CopyError, CopySpec, GcResponse, Inventory, Ordinals, Pull, RepairRank, Reserve,
-    Seal, StoreError, Verification,
+    ChunkAddress, ChunkStat, CopyError, CopySpec, GcResponse, Inventory, Pull, RepairRank, Reserve, Seal,
+    StoreError, StoreNumbers, Verification,
 };
 use ashlar_engine::ids::{
     ChunkId, CreationNumber, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind,
@@ -162,7 +162,7 @@ structs! {
     ChunkState { stat, place, device_offset, is_failing, is_leaving, class }
     PoolStatus { sequence, generation, chunk_bytes, align_bytes, space, inventory }
     ClassSpace { class, slots, free, writable_devices, has_failed }
-    Ordinals { active, retained }
+    StoreNumbers { active, retained }
     IoStatus { error, is_failing, has_moved }
     PoolArgs { error, status, class_count, detail }
     ChunkAddress { id, place }
@@ -179,13 +179,13 @@ enums! {
     }
     PoolRequest {
         1 => Status {},
-        2 => Create { id, epoch, secret, reserve, ordinals, class },
+        2 => Create { id, epoch, secret, reserve, store_numbers, class },
         3 => Seal { id, epoch, seal },
         4 => Delete { id, epoch },
         5 => Locate { id },
-        6 => Fence { key, epoch, ordinals },
+        6 => Fence { key, epoch, store_numbers },
         7 => List { lane, after },
-        8 => Reserve { lane, epoch, segments, force, ordinals, class },
+        8 => Reserve { lane, epoch, segments, force, store_numbers, class },
         9 => Gc { lane, class },
         10 => ListenForGc { lane, response },
         11 => AnnounceRepair { lane, rank },
@@ -289,7 +289,7 @@ impl Wire for ChunkId {
     fn put(&self, out: &mut Bytes) {
         self.lane.put(out);
         self.segment.put(out);
-        out.extend([self.kind as u8, self.ordinal]);
+        out.extend([self.kind as u8, self.store_number]);
         self.creation.get().put(out);
     }
 
@@ -298,7 +298,7 @@ impl Wire for ChunkId {
             lane: Wire::take(input)?,
             segment: Wire::take(input)?,
             kind: SegmentKind::from_code(u8::take(input)?)?,
-            ordinal: u8::take(input)?,
+            store_number: u8::take(input)?,
             creation: CreationNumber::checked(u64::take(input)?)?,
         })
         .filter(|id| id.is_valid())

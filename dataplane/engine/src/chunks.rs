@@ -151,23 +151,23 @@ impl StoreInfo {
     }
 }
 
-/// The [ordinals](ChunkId::ordinal) of the chunks of a lane that one pool holds. Both fields are bit masks.
+/// The [store numbers](ChunkId::store_number) of the chunks of a lane that one pool holds. Both fields are bit masks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ordinals {
-    /// The ordinals of which the pool takes new chunks. It puts those of one segment on distinct devices.
+pub struct StoreNumbers {
+    /// The store numbers of which the pool takes new chunks. It puts those of one segment on distinct devices.
     pub active: u64,
-    /// The ordinals whose chunks it retains until they have been rebuilt elsewhere.
+    /// The store numbers whose chunks it retains until they have been rebuilt elsewhere.
     pub retained: u64,
 }
 
-impl Ordinals {
-    /// Returns the active ordinals `0..count`.
+impl StoreNumbers {
+    /// Returns the active store numbers `0..count`.
     #[must_use]
     pub const fn first(count: usize) -> Self {
         Self { active: (1 << count) - 1, retained: 0 }
     }
 
-    /// Returns the bit mask of all ordinals.
+    /// Returns the bit mask of all store numbers.
     #[must_use]
     pub const fn held(self) -> u64 {
         self.active | self.retained
@@ -433,16 +433,16 @@ pub trait Chunks: Clone + 'static {
     }
 
     /// Returns true if a device is available for a new replica of a segment that already has replicas
-    /// with the ordinals in the bit mask `existing`. Ignores free space. Likewise for the shards of a stripe.
+    /// with the store numbers in the bit mask `existing`. Ignores free space. Likewise for the shards of a stripe.
     fn can_hold(&self, existing: u64) -> bool {
         let _ = existing;
         !self.info().failed
     }
 
-    /// Tells the store that its lane now has other stores in the same pool. `ordinals` has one element for each node of the
-    /// store, as [`Layout::ordinals_of`](crate::layout::Layout::ordinals_of) returns them.
-    fn set_ordinals(&self, ordinals: &[Ordinals]) {
-        let _ = ordinals;
+    /// Tells the store that its lane now has other stores in the same pool. `store_numbers` has one element for each node of the
+    /// store, as [`Layout::store_numbers_of`](crate::layout::Layout::store_numbers_of) returns them.
+    fn set_store_numbers(&self, store_numbers: &[StoreNumbers]) {
+        let _ = store_numbers;
     }
 
     /// Returns the number of devices that accept new chunks.

@@ -13,7 +13,7 @@
 //!
 //! The coordinator changes the layout while the lane is open. `docs/design/placement.md` has the design.
 
-use crate::chunks::Ordinals;
+use crate::chunks::StoreNumbers;
 use crate::ids::{DeviceClass, LaneId, REPLICAS_MAX, STORES_MAX, StoreSet};
 
 /// What a store holds. The stores of each kind have numbers of their own.
@@ -129,7 +129,7 @@ impl Layout {
 
     /// Returns what the pool of each node of `store` must know about the other stores of that `kind` on its node.
     #[must_use]
-    pub fn ordinals_of(&self, kind: StoreKind, store: &StoreRecord) -> Vec<Ordinals> {
+    pub fn store_numbers_of(&self, kind: StoreKind, store: &StoreRecord) -> Vec<StoreNumbers> {
         let own = StoreSet::single(store.number);
         let stores_where = |condition: &dyn Fn(&StoreRecord) -> bool| -> StoreSet {
             self.stores_of(kind).iter().filter(|it| condition(it)).map(|it| it.number).collect()
@@ -138,7 +138,7 @@ impl Layout {
             let held = stores_where(&|other| other.nodes.contains(node)).with(own);
             let regular = stores_where(&|other| other.nodes.first() == Some(node)).and(self.regular_of(kind));
             let active = if regular.includes(own) { regular } else { own };
-            Ordinals { active: active.0, retained: held.without(active).0 }
+            StoreNumbers { active: active.0, retained: held.without(active).0 }
         };
         store.nodes.iter().map(on_node).collect()
     }

@@ -17,8 +17,8 @@ use smallvec::SmallVec;
 
 pub use crate::chunks::Place;
 use crate::chunks::{
-    ChunkAddress, ChunkStat, CopyError, GcResponse, Inventory, Ordinals, Pull, RepairRank, Reserve, Seal,
-    StoreError,
+    ChunkAddress, ChunkStat, CopyError, GcResponse, Inventory, Pull, RepairRank, Reserve, Seal, StoreError,
+    StoreNumbers,
 };
 use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentSecret};
 
@@ -92,13 +92,13 @@ pub struct PullRequest {
 pub enum PoolRequest {
     /// Asks only for the [`PoolStatus`].
     Status,
-    /// Creates a chunk of a lane that has `ordinals` in the pool, on a device of `class`.
+    /// Creates a chunk of a lane that has `store_numbers` in the pool, on a device of `class`.
     Create {
         id: ChunkId,
         epoch: Epoch,
         secret: SegmentSecret,
         reserve: Reserve,
-        ordinals: Ordinals,
+        store_numbers: StoreNumbers,
         class: DeviceClass,
     },
     /// Seals a chunk.
@@ -108,11 +108,18 @@ pub enum PoolRequest {
     /// Asks for the state of a chunk.
     Locate { id: ChunkId },
     /// Fences a lane.
-    Fence { key: LaneKey, epoch: Epoch, ordinals: Ordinals },
+    Fence { key: LaneKey, epoch: Epoch, store_numbers: StoreNumbers },
     /// Asks for the page of the lane's chunks that follows `after`.
     List { lane: LaneId, after: Option<ChunkId> },
     /// Replaces the lane's space reservation.
-    Reserve { lane: LaneId, epoch: Epoch, segments: u32, force: bool, ordinals: Ordinals, class: DeviceClass },
+    Reserve {
+        lane: LaneId,
+        epoch: Epoch,
+        segments: u32,
+        force: bool,
+        store_numbers: StoreNumbers,
+        class: DeviceClass,
+    },
     /// Asks the other lanes to reclaim space on the devices of `class`.
     Gc { lane: LaneId, class: DeviceClass },
     /// Waits for the next GC request to a lane on the pool's own node.

@@ -178,7 +178,9 @@ fn a_new_owner_finds_all_writes_and_deposes_the_old_one() {
         volume.write(50).await;
         for index in 0..NODES {
             let chunks = cluster.node(index).pool().list(None);
-            assert!(!chunks.is_empty() && chunks.iter().all(|stat| usize::from(stat.id.ordinal) == index));
+            assert!(
+                !chunks.is_empty() && chunks.iter().all(|stat| usize::from(stat.id.store_number) == index)
+            );
         }
         let old = volume.disk();
         volume.take_over(2).await;
@@ -310,7 +312,7 @@ fn replicas_move_from_devices_to_nodes_and_back() {
                 volume.take_over(owner).await;
                 let pool = cluster.node(from).pool().clone();
                 let mut ids = pool.chunks_of_lane(KEY).await;
-                ids.retain(|id| id.ordinal == leaving);
+                ids.retain(|id| id.store_number == leaving);
                 assert_eq!(pool.discard_chunks(&ids, pool.fence_of(KEY)).await, Ok(true));
                 volume.verify().await;
                 let status = cluster.node(owner).lanes.lane(KEY).unwrap().replication_status();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_chunk_service::{Cluster as _, services};
 use ashlar_codec::data_checksum;
 use ashlar_engine::chunks::{
-    Chunk, Chunks, CopyError, CopySpec, Ordinals, Pull, RepairRank, Seal, StoreError, Verification,
+    Chunk, Chunks, CopyError, CopySpec, Pull, RepairRank, Seal, StoreError, StoreNumbers, Verification,
 };
 use ashlar_engine::ids::{ChunkId, Epoch, SegmentSecret};
 use ashlar_engine::remote::{PeerPools, RemoteChunk, RemoteStore};
@@ -31,10 +31,10 @@ impl Cluster {
     /// Returns the store on node 1, and the pull of a sealed chunk on `node`.
     async fn source_on(&self, node: u64) -> (RemoteStore, Pull) {
         let store =
-            self.node(0).clients.store(node, LANE, 2, Ordinals { active: 1 << 2, retained: 0 }).unwrap();
+            self.node(0).clients.store(node, LANE, 2, StoreNumbers { active: 1 << 2, retained: 0 }).unwrap();
         store.fence(LANE.key, FIRST).await.unwrap();
         let source =
-            store.create(ChunkId { ordinal: 2, ..id(99) }, FIRST, SegmentSecret::NONE).await.unwrap();
+            store.create(ChunkId { store_number: 2, ..id(99) }, FIRST, SegmentSecret::NONE).await.unwrap();
         source.append(FIRST, 0, &[page(1), page(2)]).await.unwrap();
         source.seal(FIRST, Seal { length: 8192 }).await.unwrap();
         let verification = Verification::Checksum { value: data_checksum(0, &contents()) };
@@ -65,7 +65,7 @@ fn a_chunk_is_pulled_from_another_node_or_from_another_device_and_verified() {
             assert_eq!(read(&copy, 0, 8192).await, Ok(contents()));
 
             let (mut absent, spec) = (pull, pull.spec);
-            absent.source.id.ordinal = 3;
+            absent.source.id.store_number = 3;
             let invalid = [
                 CopySpec { verification: Verification::Checksum { value: 0 }, ..spec },
                 CopySpec { verification: Verification::Structures { secret: SegmentSecret::NONE }, ..spec },

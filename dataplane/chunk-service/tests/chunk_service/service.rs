@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ashlar_chunk_service::{Clients, Cluster as _, services};
-use ashlar_engine::chunks::{Chunk, Chunks, Inventory, Ordinals, Reservation, Seal, StoreError};
+use ashlar_engine::chunks::{Chunk, Chunks, Inventory, Reservation, Seal, StoreError, StoreNumbers};
 use ashlar_engine::ids::{
     ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret,
 };
@@ -25,7 +25,7 @@ pub const GONE: StoreError = StoreError::Disk(DiskError::Gone);
 /// The reactor of node 1 that has neither the pool nor a device.
 const INTAKE: u16 = 3;
 pub const FIRST: Epoch = Epoch(1);
-const INDEXES: Ordinals = Ordinals { active: 1 << 1, retained: 0 };
+const INDEXES: StoreNumbers = StoreNumbers { active: 1 << 1, retained: 0 };
 
 pub fn id(segment: u64) -> ChunkId {
     ChunkId::original(LANE, SegmentId(segment), SegmentKind::Log, 1)
@@ -125,13 +125,13 @@ fn more_reads_than_the_link_has_slots_fail_neither_themselves_nor_an_append() {
 fn a_listing_spans_pages_and_shows_only_its_store() {
     run_with_slots(1, 640, async |cluster| {
         let server = cluster.node(1);
-        let ids =
-            (1..=1100).map(|segment| ChunkId { ordinal: [0, 1, 1][segment as usize % 3], ..id(segment) });
+        let ids = (1..=1100)
+            .map(|segment| ChunkId { store_number: [0, 1, 1][segment as usize % 3], ..id(segment) });
         for id in ids.chain([ChunkId { lane: LaneId { key: LaneKey(8), index: 0 }, ..id(1) }]) {
             server.pool().create(id, FIRST, SegmentSecret::NONE).await.unwrap();
         }
         let mut expected = server.pool().list(Some(LANE.key));
-        expected.retain(|stat| stat.id.ordinal != 0);
+        expected.retain(|stat| stat.id.store_number != 0);
         assert_eq!(cluster.take_over(0, Epoch(2)).await.list(None), expected);
     });
 }

@@ -70,8 +70,8 @@ pub(super) fn content(content: &Content) -> String {
         id.segment.0,
         kind(id.kind),
         match id.kind {
-            SegmentKind::Shard => format!("{}, shard {}", id.ordinal, id.shard_index()),
-            _ => chunk_text(id.ordinal, id.creation),
+            SegmentKind::Shard => format!("{}, shard {}", id.store_number, id.shard_index()),
+            _ => chunk_text(id.store_number, id.creation),
         },
         label.epoch.0
     )

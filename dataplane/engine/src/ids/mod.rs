@@ -248,7 +248,7 @@ pub struct ChunkId {
     /// The segment's kind.
     pub kind: SegmentKind,
     /// The number of its store.
-    pub ordinal: u8,
+    pub store_number: u8,
     /// Whether the chunk is the original, or which copy it is.
     pub creation: CreationNumber,
 }
@@ -260,7 +260,7 @@ impl ChunkId {
     /// Returns the ID of the original chunk of a replica.
     #[must_use]
     pub const fn original(lane: LaneId, segment: SegmentId, kind: SegmentKind, store_number: u8) -> Self {
-        Self { lane, segment, kind, ordinal: store_number, creation: CreationNumber::ORIGINAL }
+        Self { lane, segment, kind, store_number, creation: CreationNumber::ORIGINAL }
     }
 
     /// Returns the ID of a chunk of shard `index` of a stripe, in the store `store_number`. `lane` is a [`LaneId::shards`].
@@ -273,7 +273,7 @@ impl ChunkId {
         CreationNumber([high, middle, low]): CreationNumber,
     ) -> Self {
         let creation = CreationNumber([high, middle, low - low % SHARD_INDEXES as u16 + index as u16]);
-        Self { lane, segment: stripe, kind: SegmentKind::Shard, ordinal: store_number, creation }
+        Self { lane, segment: stripe, kind: SegmentKind::Shard, store_number, creation }
     }
 
     /// Returns the index of a shard in its stripe.
@@ -293,9 +293,9 @@ impl ChunkId {
         Some(*Self::all_of(lane, SegmentId(number.checked_sub(1)?)).end())
     }
 
-    /// Returns true if a store can have the number [`Self::ordinal`].
+    /// Returns true if a store can have the number [`Self::store_number`].
     #[must_use]
     pub const fn is_valid(self) -> bool {
-        (self.ordinal as usize) < STORES_MAX
+        (self.store_number as usize) < STORES_MAX
     }
 }

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use ashlar_env::{Disk, Env};
 
 use super::{LaneSet, lane_of};
-use crate::chunks::Ordinals;
+use crate::chunks::StoreNumbers;
 use crate::ids::{LaneId, LaneKey, REPLICAS_MAX, StoreSet};
 use crate::lane::{LaneConfig, LaneError, Stores};
 use crate::layout::{Layout, StoreKind, StoreRecord};
@@ -117,25 +117,28 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         record: &StoreRecord,
     ) -> AnyStore<E, D> {
         let mut parts = Vec::new();
-        for (&node, ordinals) in record.nodes.iter().zip(layout.ordinals_of(kind, record)) {
-            parts.push(self.store_on(node, kind.lane_id(lane), record.number, ordinals).await);
+        for (&node, store_numbers) in record.nodes.iter().zip(layout.store_numbers_of(kind, record)) {
+            parts.push(self.store_on(node, kind.lane_id(lane), record.number, store_numbers).await);
         }
         if parts.len() == 1 { parts.remove(0) } else { AnyStore::Union(UnionStore::new(parts)) }
     }
 
-    /// Returns the store `store_number` of `lane` in the pool of `node`, which holds `ordinals`.
+    /// Returns the store `store_number` of `lane` in the pool of `node`, which holds `store_numbers`.
     async fn store_on(
         &self,
         node: u64,
         lane: LaneId,
         store_number: u8,
-        ordinals: Ordinals,
+        store_numbers: StoreNumbers,
     ) -> AnyStore<E, D> {
         let pools = self.inner.peer_pools.borrow().clone();
-        match pools.as_ref().and_then(|pools| pools.store(node, lane, store_number, ordinals)) {
+        match pools.as_ref().and_then(|pools| pools.store(node, lane, store_number, store_numbers)) {
             Some(peer) => peer.into(),
             None => {
-                self.inner.pool.store(lane, store_number, ordinals, pools.map(|it| it.chunk_bytes())).await
+                self.inner
+                    .pool
+                    .store(lane, store_number, store_numbers, pools.map(|it| it.chunk_bytes()))
+                    .await
             }
         }
     }

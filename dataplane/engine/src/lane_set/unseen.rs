@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_env::{Disk, Env};
 
 use super::LaneSet;
-use crate::chunks::Ordinals;
+use crate::chunks::StoreNumbers;
 use crate::encryption::{LaneCipher, XtsKey};
 use crate::ids::LaneId;
 use crate::log::recover::{Comparison, compare_with_cut};
@@ -48,11 +48,11 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let UnseenReplica { lane, key, node, store_number, cut } = replica;
         let cipher = LaneCipher::of(&self.inner.env, lane, key).ok()?;
         let pools = self.inner.peer_pools.borrow().clone()?;
-        let ordinals = Ordinals { active: 1_u64.checked_shl(store_number.into())?, retained: 0 };
+        let store_numbers = StoreNumbers { active: 1_u64.checked_shl(store_number.into())?, retained: 0 };
         // The lane may not be open, or may no longer have that store.
-        let store: AnyStore<E, D> = match pools.store(node, lane, store_number, ordinals) {
+        let store: AnyStore<E, D> = match pools.store(node, lane, store_number, store_numbers) {
             Some(store) => store.into(),
-            None => self.inner.pool.store(lane, store_number, ordinals, Some(pools.chunk_bytes())).await,
+            None => self.inner.pool.store(lane, store_number, store_numbers, Some(pools.chunk_bytes())).await,
         };
         Some(compare_with_cut(&store, lane, &cipher, cut).await)
     }

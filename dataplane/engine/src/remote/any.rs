@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use super::{Link, RemoteChunk, RemoteStore, UnionStore};
 use crate::chunks::{
-    Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, GcResponse, Inventory, Numbers, Ordinals, Pull,
-    RepairRank, Reservation, Reserve, Seal, StoreError, StoreInfo,
+    Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, GcResponse, Inventory, Numbers, Pull, RepairRank,
+    Reservation, Reserve, Seal, StoreError, StoreInfo, StoreNumbers,
 };
 use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, ChunkState};
@@ -119,21 +119,21 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         Self::Remote(Link::start(env, Rc::<Driver<E, D>>::clone(driver)), Rc::clone(driver))
     }
 
-    /// Returns the store `store_number` of a lane that has `ordinals` in this pool. See
+    /// Returns the store `store_number` of a lane that has `store_numbers` in this pool. See
     /// [`ReplicaStore::new`] for `chunk_bytes`.
     pub async fn store(
         &self,
         lane: LaneId,
         store_number: u8,
-        ordinals: Ordinals,
+        store_numbers: StoreNumbers,
         chunk_bytes: Option<u32>,
     ) -> AnyStore<E, D> {
         match self {
             Self::Local(pool) => {
-                AnyStore::Local(ReplicaStore::new(pool, store_number, ordinals, chunk_bytes))
+                AnyStore::Local(ReplicaStore::new(pool, store_number, store_numbers, chunk_bytes))
             }
             Self::Remote(link, driver) => {
-                let store = RemoteStore::new(link, lane, store_number, ordinals, chunk_bytes);
+                let store = RemoteStore::new(link, lane, store_number, store_numbers, chunk_bytes);
                 // One page brings the pool's status. After an error the link's task repeats it.
                 let _ = store.refresh_range(lane.key, 0..=0).await;
                 AnyStore::Remote(store, Some(Rc::clone(driver)))
@@ -175,8 +175,8 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         query!(self, store => store.can_hold(existing))
     }
 
-    fn set_ordinals(&self, ordinals: &[Ordinals]) {
-        query!(self, store => store.set_ordinals(ordinals));
+    fn set_store_numbers(&self, store_numbers: &[StoreNumbers]) {
+        query!(self, store => store.set_store_numbers(store_numbers));
     }
 
     fn device_count(&self) -> usize {

@@ -18,7 +18,7 @@ pub use server::PoolServer;
 pub use store::{RemoteChunk, RemoteStore};
 pub use union::UnionStore;
 
-use crate::chunks::Ordinals;
+use crate::chunks::StoreNumbers;
 use crate::ids::LaneId;
 
 /// A reactor's access to the pools of the other nodes.
@@ -30,8 +30,14 @@ pub trait PeerPools {
     fn link(&self, node: u64) -> Option<Rc<Link>>;
 
     /// Returns the store `store_number` of `lane` on `node`, or `None` if that is the local node.
-    /// `ordinals` are all those of `lane` on that node.
-    fn store(&self, node: u64, lane: LaneId, store_number: u8, ordinals: Ordinals) -> Option<RemoteStore> {
-        Some(RemoteStore::new(&self.link(node)?, lane, store_number, ordinals, Some(self.chunk_bytes())))
+    /// `store_numbers` are all those of `lane` on that node.
+    fn store(
+        &self,
+        node: u64,
+        lane: LaneId,
+        store_number: u8,
+        store_numbers: StoreNumbers,
+    ) -> Option<RemoteStore> {
+        Some(RemoteStore::new(&self.link(node)?, lane, store_number, store_numbers, Some(self.chunk_bytes())))
     }
 }

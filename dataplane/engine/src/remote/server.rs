@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_env::{Disk, Env, Instant};
 
-use crate::chunks::{Chunk, Chunks, Inventory, Ordinals, Reservation, StoreError};
+use crate::chunks::{Chunk, Chunks, Inventory, Reservation, StoreError, StoreNumbers};
 use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX};
 use crate::protocol::{
     BoxedFuture, ChunkState, ClassSpace, Detail, GONE, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest,
@@ -77,17 +77,17 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         }
         match request {
             PoolRequest::Status | PoolRequest::Locate { .. } | PoolRequest::List { .. } => {}
-            PoolRequest::Create { id, epoch, secret, reserve, ordinals, class } => {
-                self.store(ordinals, class).create_reserved(id, epoch, secret, reserve).await?;
+            PoolRequest::Create { id, epoch, secret, reserve, store_numbers, class } => {
+                self.store(store_numbers, class).create_reserved(id, epoch, secret, reserve).await?;
             }
             PoolRequest::Seal { id, epoch, seal } => self.chunk(id)?.seal(epoch, seal).await?,
             PoolRequest::Delete { id, epoch } => self.pool.delete(id, epoch).await?,
-            PoolRequest::Fence { key, epoch, ordinals } => self.fence(key, epoch, ordinals).await?,
-            PoolRequest::Reserve { lane, epoch, segments, force, ordinals, class } => {
+            PoolRequest::Fence { key, epoch, store_numbers } => self.fence(key, epoch, store_numbers).await?,
+            PoolRequest::Reserve { lane, epoch, segments, force, store_numbers, class } => {
                 self.admit(lane.key, epoch)?;
                 let reservation = Reservation { segments, replicas: 1 };
                 if let Err(segments) =
-                    self.store(ordinals, class).reserve_space(lane, reservation, force).await
+                    self.store(store_numbers, class).reserve_space(lane, reservation, force).await
                 {
                     return Ok(Detail::Refused { segments });
                 }
@@ -107,9 +107,9 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         Ok(Detail::None)
     }
 
-    /// Returns the pool as the store of a lane that has `ordinals` on the devices of `class` here.
-    fn store(&self, ordinals: Ordinals, class: DeviceClass) -> ReplicaStore<E, D> {
-        let store = ReplicaStore::new(&self.pool, 0, ordinals, None);
+    /// Returns the pool as the store of a lane that has `store_numbers` on the devices of `class` here.
+    fn store(&self, store_numbers: StoreNumbers, class: DeviceClass) -> ReplicaStore<E, D> {
+        let store = ReplicaStore::new(&self.pool, 0, store_numbers, None);
         store.set_class(class);
         store
     }
@@ -122,7 +122,7 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         })
     }
 
-    async fn fence(&self, key: LaneKey, epoch: Epoch, ordinals: Ordinals) -> Result<(), StoreError> {
+    async fn fence(&self, key: LaneKey, epoch: Epoch, store_numbers: StoreNumbers) -> Result<(), StoreError> {
         self.check_epoch(key, epoch)?;
         let started @ (now, generation) = (self.env.now(), self.pool.generation());
         let oldest = {
@@ -137,7 +137,7 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         if now.since(oldest.0) > FENCE_TIMEOUT {
             return Err(GONE);
         }
-        let fenced = self.store(ordinals, DeviceClass::ANY).fence(key, epoch).await;
+        let fenced = self.store(store_numbers, DeviceClass::ANY).fence(key, epoch).await;
         let mut fences = self.fences.borrow_mut();
         if fences.get(&key) == Some(&started) {
             fences.remove(&key);

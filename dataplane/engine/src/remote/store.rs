@@ -15,8 +15,8 @@ use uuid::Uuid;
 
 use super::Link;
 use crate::chunks::{
-    ALL_NUMBERS, Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, GcResponse, Inventory, Numbers, Ordinals,
-    Pull, RepairRank, Reservation, Reserve, Seal, StoreError, StoreInfo,
+    ALL_NUMBERS, Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, GcResponse, Inventory, Numbers, Pull,
+    RepairRank, Reservation, Reserve, Seal, StoreError, StoreInfo, StoreNumbers,
 };
 use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentSecret};
 use crate::protocol::{
@@ -36,8 +36,8 @@ pub(super) struct Store {
     link: Rc<Link>,
     lane: LaneId,
     store_number: u8,
-    /// All ordinals of the lane in the pool.
-    ordinals: Cell<Ordinals>,
+    /// All store numbers of the lane in the pool.
+    store_numbers: Cell<StoreNumbers>,
     chunk_bytes: Option<u32>,
     chunks: RefCell<BTreeMap<ChunkId, Rc<Entry>>>,
     class: Cell<DeviceClass>,
@@ -102,7 +102,7 @@ struct Page {
 type Response = Result<(PoolReply, PoolStatus), NoReply>;
 
 impl RemoteStore {
-    /// Creates the store of `store_number`, which is one of the `ordinals` of `lane` in the pool behind `link`. It lists
+    /// Creates the store of `store_number`, which is one of the `store_numbers` of `lane` in the pool behind `link`. It lists
     /// no chunk before [`Chunks::refresh_listing`]. See [`ReplicaStore::new`](crate::store::pool::ReplicaStore::new) for
     /// `chunk_bytes`.
     #[must_use]
@@ -110,14 +110,14 @@ impl RemoteStore {
         link: &Rc<Link>,
         lane: LaneId,
         store_number: u8,
-        ordinals: Ordinals,
+        store_numbers: StoreNumbers,
         chunk_bytes: Option<u32>,
     ) -> Self {
         let store = Rc::new(Store {
             link: Rc::clone(link),
             lane,
             store_number,
-            ordinals: Cell::new(ordinals),
+            store_numbers: Cell::new(store_numbers),
             chunk_bytes,
             chunks: RefCell::default(),
             class: Cell::default(),
@@ -144,8 +144,14 @@ impl RemoteStore {
         reserve: Reserve,
     ) -> Call<Result<RemoteChunk, StoreError>> {
         let class = self.0.class.get();
-        let request =
-            PoolRequest::Create { id, epoch, secret, reserve, ordinals: self.0.ordinals.get(), class };
+        let request = PoolRequest::Create {
+            id,
+            epoch,
+            secret,
+            reserve,
+            store_numbers: self.0.store_numbers.get(),
+            class,
+        };
         self.0.request(request, move |store, response| {
             store.apply_change(id, response)?;
             store.open(id).ok_or(GONE)
@@ -181,7 +187,7 @@ impl Store {
 
     /// Returns the info of a pool with `status`, in its own geometry. One that is unreachable has failed and has no slots.
     fn info_of(&self, status: Option<PoolStatus>) -> StoreInfo {
-        let at = self.ordinals.get().replicas() - 1;
+        let at = self.store_numbers.get().replicas() - 1;
         let space = status.and_then(|_| self.link.space(self.class.get()));
         // The lane of another node has no use for a pool that takes no chunks.
         let is_usable = |it: ClassSpace| !it.has_failed && (it.writable_devices > 0 || self.link.is_local());
@@ -294,7 +300,7 @@ impl Store {
                 }
                 return Err(GONE);
             };
-            chunks.retain(|state| state.stat.id.ordinal == store.store_number);
+            chunks.retain(|state| state.stat.id.store_number == store.store_number);
             store.apply_page(after, last, &chunks, inventory);
             Ok(Page { generation: status.generation, inventory, fence, last })
         })
@@ -418,7 +424,8 @@ impl Store {
     }
 
     fn fence(self: &Rc<Self>, epoch: Epoch) -> Call<Result<(), StoreError>> {
-        let request = PoolRequest::Fence { key: self.lane.key, epoch, ordinals: self.ordinals.get() };
+        let request =
+            PoolRequest::Fence { key: self.lane.key, epoch, store_numbers: self.store_numbers.get() };
         self.request(request, move |store, response| {
             response.map_err(|_| GONE)?.0.error.map_or(Ok(()), Err).inspect(|()| store.epoch.set(epoch))
         })
@@ -429,9 +436,9 @@ impl Store {
             // It cannot be refused, so an unreachable node receives it when it returns.
             self.reserved_segments.set(segments);
         }
-        let (lane, epoch, ordinals) = (self.lane, self.epoch.get(), self.ordinals.get());
+        let (lane, epoch, store_numbers) = (self.lane, self.epoch.get(), self.store_numbers.get());
         let request =
-            PoolRequest::Reserve { lane, epoch, segments, force, ordinals, class: self.class.get() };
+            PoolRequest::Reserve { lane, epoch, segments, force, store_numbers, class: self.class.get() };
         self.request(request, move |store, response| match response.map_err(|_| 0_u32)?.0 {
             PoolReply { detail: Detail::Refused { segments }, .. } => Err(segments),
             PoolReply { error: None, .. } => {
@@ -460,14 +467,13 @@ impl Chunks for RemoteStore {
     }
 
     fn can_hold(&self, existing: u64) -> bool {
-        self.0
-            .status()
-            .and_then(|_| self.0.link.space(self.0.class.get()))
-            .is_some_and(|space| self.0.ordinals.get().has_device(space.writable_devices.into(), existing))
+        self.0.status().and_then(|_| self.0.link.space(self.0.class.get())).is_some_and(|space| {
+            self.0.store_numbers.get().has_device(space.writable_devices.into(), existing)
+        })
     }
 
-    fn set_ordinals(&self, ordinals: &[Ordinals]) {
-        self.0.ordinals.set(ordinals[0]);
+    fn set_store_numbers(&self, store_numbers: &[StoreNumbers]) {
+        self.0.store_numbers.set(store_numbers[0]);
     }
 
     fn device_count(&self) -> usize {

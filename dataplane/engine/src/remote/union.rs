@@ -14,8 +14,8 @@ use ashlar_env::join::join;
 use uuid::Uuid;
 
 use crate::chunks::{
-    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, RepairRank, Reservation, Reserve,
-    StoreError, StoreInfo, revision_of,
+    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Numbers, RepairRank, Reservation, Reserve, StoreError,
+    StoreInfo, StoreNumbers, revision_of,
 };
 use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, GONE};
@@ -99,8 +99,8 @@ impl<C: Chunks> Chunks for UnionStore<C> {
         self.0.first().is_some_and(|first| first.can_hold(existing))
     }
 
-    fn set_ordinals(&self, ordinals: &[Ordinals]) {
-        self.0.iter().zip(ordinals.chunks(1)).for_each(|(part, own)| part.set_ordinals(own));
+    fn set_store_numbers(&self, store_numbers: &[StoreNumbers]) {
+        self.0.iter().zip(store_numbers.chunks(1)).for_each(|(part, own)| part.set_store_numbers(own));
     }
 
     fn device_count(&self) -> usize {

@@ -109,7 +109,7 @@ impl<C: Chunks> Segments<C> {
     /// Lists the sealed copy `id`, in place of any chunk in the same store. The sweep spares that older chunk
     /// until a checkpoint with the new list is committed.
     pub(crate) fn list_copy(&self, id: ChunkId, chunk: C::Chunk) {
-        let ChunkId { segment, ordinal: store_number, creation, .. } = id;
+        let ChunkId { segment, store_number, creation, .. } = id;
         let is_move = self.healthy_replicas(segment).contains(store_number)
             || self.lacking_replicas(segment).is_empty();
         self.uncommitted().note(segment, if is_move { ListChange::Move } else { ListChange::Repair });
@@ -232,7 +232,7 @@ impl<C: Chunks> Segments<C> {
             None => is_listed(stat) || stat.id.creation == CreationNumber::ORIGINAL,
         };
         let chunks = store.chunks_of(self.lane(), segment).into_iter();
-        let chunks = chunks.filter(|stat| stat.id.ordinal == store_number && has_data(stat));
+        let chunks = chunks.filter(|stat| stat.id.store_number == store_number && has_data(stat));
         let opened = chunks.filter_map(|stat| Some((stat, store.open(stat.id)?)));
         opened.max_by_key(|(stat, chunk)| {
             (is_listed(stat) || stat.sealed.is_some(), !chunk.is_failing(), is_listed(stat))

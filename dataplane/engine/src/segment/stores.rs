@@ -193,10 +193,11 @@ impl<C: Chunks> Segments<C> {
         }
         prepare(self.all().without(known)).await;
         for record in &layout.stores {
-            self.store(record.number).set_ordinals(&layout.ordinals_of(StoreKind::Replicas, record));
+            self.store(record.number)
+                .set_store_numbers(&layout.store_numbers_of(StoreKind::Replicas, record));
         }
         for (record, store) in layout.shard_stores.iter().zip(&shard_stores) {
-            store.set_ordinals(&layout.ordinals_of(StoreKind::Shards, record));
+            store.set_store_numbers(&layout.store_numbers_of(StoreKind::Shards, record));
         }
         self.stripes().set_layout(&layout, shard_stores);
         table.set_layout(layout);

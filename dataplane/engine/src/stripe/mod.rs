@@ -460,12 +460,15 @@ impl<C: Chunks> Stripes<C> {
             let may_have = |it: &Rc<TrackedStore<C>>| {
                 // The chunk may not have been located since its device has returned.
                 let is_pending = || {
-                    let chunk = it.store.open(id).filter(|_| it.number == id.ordinal);
+                    let chunk = it.store.open(id).filter(|_| it.number == id.store_number);
                     chunk.is_some_and(|chunk| !chunk.is_failing() || !chunk.is_local())
                 };
                 !it.is_visible() || it.store.may_hide_chunks(self.lane.key) || is_pending()
             };
-            stores.iter().filter(|it| it.number == id.ordinal || further.contains(it.number)).any(may_have)
+            stores
+                .iter()
+                .filter(|it| it.number == id.store_number || further.contains(it.number))
+                .any(may_have)
         })
     }
 
@@ -511,7 +514,7 @@ impl<C: Chunks> Stripes<C> {
         {
             let listed_id = stripe.listed_id(self.lane, index);
             let listed = listed_id.and_then(|id| {
-                let store = stores.get(id.ordinal)?;
+                let store = stores.get(id.store_number)?;
                 open(store, store.store.stat(id)?).filter(|shard| !shard.chunk.is_failing())
             });
             let found = listed.or_else(|| {

@@ -118,7 +118,7 @@ impl<C: Chunks> Stripes<C> {
     ) -> bool {
         stripe.shards.borrow()[usize::from(index)].as_ref().is_some_and(|shard| {
             shard.is_listed
-                && copyset.contains(shard.id.ordinal)
+                && copyset.contains(shard.id.store_number)
                 && !shard.chunk.is_leaving()
                 && condition(shard)
         })
@@ -150,7 +150,7 @@ impl<C: Chunks> Stripes<C> {
             return None;
         }
         let claimed = self.claimed_stores(stripe.record.number, index);
-        let occupied = sources.iter().map(|shard| shard.id.ordinal).collect::<StoreSet>().with(claimed);
+        let occupied = sources.iter().map(|shard| shard.id.store_number).collect::<StoreSet>().with(claimed);
         let has_device = |number: &u8| {
             all.get(*number).is_some_and(|it| it.can_hold(occupied.without(StoreSet::single(*number))))
         };
@@ -170,7 +170,7 @@ impl<C: Chunks> Stripes<C> {
                 && !self.claimed.borrow().contains_key(&(stripe.record.number, *other))
         };
         let missing = if stripe.is_decodable() { others().filter(needs_store).count() } else { 0 };
-        (free.count() > missing && neighbours(target) <= neighbours(moving.id.ordinal)).then_some(target)
+        (free.count() > missing && neighbours(target) <= neighbours(moving.id.store_number)).then_some(target)
     }
 }
 

@@ -125,7 +125,7 @@ impl<C: Chunks> Stripes<C> {
 
     /// Counts `stripe` for the stores on which it depends now. Must follow each change of its list, its chunks or its sources.
     pub(super) fn count_dependents(&self, stripe: &Stripe<C::Chunk>) {
-        let found = stripe.shards.borrow().iter().flatten().map(|shard| shard.id.ordinal).collect();
+        let found = stripe.shards.borrow().iter().flatten().map(|shard| shard.id.store_number).collect();
         let after =
             if stripe.sources().is_empty() { StoreSet::EMPTY } else { stripe.listed_stores().with(found) };
         let (before, mut counts) = (stripe.counted.replace(after), self.dependents.borrow_mut());

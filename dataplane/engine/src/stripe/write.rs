@@ -46,7 +46,7 @@ impl<C: Chunks> Claim<'_, C> {
     pub async fn create(&self, epoch: Epoch, is_urgent: bool) -> Result<C::Chunk, StoreError> {
         self.store.assert_fenced(epoch);
         let store = &self.store.store;
-        match is_urgent && self.stripes.stores().beside_replicas.contains(self.id.ordinal) {
+        match is_urgent && self.stripes.stores().beside_replicas.contains(self.id.store_number) {
             true => store.create_reserved(self.id, epoch, SegmentSecret::NONE, Reserve::Gc).await,
             false => store.create(self.id, epoch, SegmentSecret::NONE).await,
         }
@@ -78,7 +78,7 @@ impl<C: Chunks> Claim<'_, C> {
     /// Makes `chunk` the listed chunk of the shard, and returns the chunk that was in use before.
     fn list(&self, stripe: &Stripe<C::Chunk>, chunk: C::Chunk) -> Option<Shard<C::Chunk>> {
         let index = self.id.shard_index();
-        stripe.set_listed(index, self.id.ordinal, self.creation);
+        stripe.set_listed(index, self.id.store_number, self.creation);
         stripe.shards.borrow_mut()[usize::from(index)].replace(Shard::new(chunk, self.id))
     }
 }
@@ -116,7 +116,7 @@ impl<C: Chunks> Stripes<C> {
         let Some(shard) = stripe.shard(index).filter(|shard| !shard.chunk.is_failing()) else {
             return Ok(());
         };
-        let Some(store) = self.stores().get(shard.id.ordinal).cloned() else { return Ok(()) };
+        let Some(store) = self.stores().get(shard.id.store_number).cloned() else { return Ok(()) };
         store.assert_fenced(epoch);
         shard.chunk.seal(epoch, Seal { length: stripe.record.length }).await
     }

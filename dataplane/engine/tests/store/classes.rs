@@ -26,7 +26,7 @@ fn store_of(pool: &TestPool, class: DeviceClass) -> Store {
 }
 
 fn chunk_id(lane: u64, segment: u64) -> ChunkId {
-    ChunkId { ordinal: 0, ..id(lane, segment) }
+    ChunkId { store_number: 0, ..id(lane, segment) }
 }
 
 /// Creates chunks of `lane` until `store` is full, and returns their number on each device.

@@ -19,7 +19,7 @@ pub(super) fn unassigned(state: &State, key: LaneKey) -> impl Fn(ChunkId) -> boo
     let (group, node) = (state.catalog().group_of_lane(GroupId(key.0)), state.local_node());
     let [stores, shards] = group.map_or([0, 0], |(_, it)| it.layouts().map(|layout| layout.stores_on(node)));
     move |id| {
-        let lacks = |mask: u64| mask.checked_shr(id.ordinal.into()).is_none_or(|rest| rest & 1 == 0);
+        let lacks = |mask: u64| mask.checked_shr(id.store_number.into()).is_none_or(|rest| rest & 1 == 0);
         (id.lane == lane_of(key) && lacks(stores)) || (id.lane == lane_of(key).shards() && lacks(shards))
     }
 }

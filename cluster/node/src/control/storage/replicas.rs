@@ -64,7 +64,7 @@ async fn spare_proofs(
         return false;
     }
     let may_have_proof = |chunk: &ChunkStat| {
-        cuts.iter().any(|it| it.store_number == chunk.id.ordinal && it.may_have_proof_in(chunk))
+        cuts.iter().any(|it| it.store_number == chunk.id.store_number && it.may_have_proof_in(chunk))
     };
     let proofs = pool.chunks_of_lane_where(key, &may_have_proof).await;
     ids.retain(|id| !proofs.contains(id));

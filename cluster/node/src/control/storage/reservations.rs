@@ -4,7 +4,7 @@
 //! reconnected. The thin groups of node C could then fill the pool of B. So A records each reservation in the control state,
 //! and B restores the reservations from there before it serves any lane.
 
-use ashlar_engine::chunks::Ordinals;
+use ashlar_engine::chunks::StoreNumbers;
 use ashlar_engine::lane_set::lane_of;
 use ashlar_state::{GroupId, State, StoreRole};
 
@@ -38,7 +38,7 @@ pub(super) async fn restore(dispatcher: &Dispatcher, state: &State) {
                         lane_of(key),
                         group.class_on(state.local_node()),
                         segments,
-                        Ordinals { active, retained: 0 },
+                        StoreNumbers { active, retained: 0 },
                     );
                 }
             }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::service::LocalBoxFuture;
-use ashlar_engine::chunks::{ChunkStat, Chunks, Ordinals, StoreError, StoreInfo};
+use ashlar_engine::chunks::{ChunkStat, Chunks, StoreError, StoreInfo, StoreNumbers};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use ashlar_engine::store::pool::{Capacity, Pool, PoolDevice, PoolError};
 use ashlar_engine::store::{Attachment, BackingReport, OpenError, StateError, StoreStatus, StoredState};
@@ -92,8 +92,8 @@ interface! {
         fn writable_devices(&self, class: DeviceClass) -> usize = self.writable_devices(engine_class(class));
         fn accepts_chunks(&self, device: Uuid) -> bool;
         fn reserved_chunks(&self, class: DeviceClass) -> u64 = self.reserved_chunks(engine_class(class));
-        fn restore_reservation(&self, lane: LaneId, class: DeviceClass, segments: u32, ordinals: Ordinals)
-            = self.restore_reservation(lane, engine_class(class), segments, ordinals);
+        fn restore_reservation(&self, lane: LaneId, class: DeviceClass, segments: u32, store_numbers: StoreNumbers)
+            = self.restore_reservation(lane, engine_class(class), segments, store_numbers);
         fn capacity(&self, class: DeviceClass, replicas: u8, reclaimable_bytes: &BTreeMap<Uuid, u64>) -> Capacity
             = self.capacity(engine_class(class), replicas, reclaimable_bytes);
         async fn apportion(&self, bytes_by_lane: &'a BTreeMap<LaneKey, u64>) -> BTreeMap<Uuid, u64>;

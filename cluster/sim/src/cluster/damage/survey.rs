@@ -39,7 +39,7 @@ pub struct Stored {
 impl Stored {
     /// Returns what tells the chunk from the others of its segment or stripe: the store of a replica, or the index of a shard.
     pub fn position(&self) -> u8 {
-        if self.id.kind == SegmentKind::Shard { self.id.shard_index() } else { self.id.ordinal }
+        if self.id.kind == SegmentKind::Shard { self.id.shard_index() } else { self.id.store_number }
     }
 
     pub fn key(&self) -> Key {
@@ -65,7 +65,7 @@ impl std::fmt::Debug for Stored {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { id, node, disk, length, .. } = self;
         let state = if self.seal.is_some() { "sealed" } else { "open" };
-        write!(f, "chunk {} of {:?} ({state}, {length} bytes, {node}, {disk:?})", id.ordinal, self.key())
+        write!(f, "chunk {} of {:?} ({state}, {length} bytes, {node}, {disk:?})", id.store_number, self.key())
     }
 }
 
@@ -119,10 +119,10 @@ pub fn redundancy(state: &State, chunks: &[Stored]) -> Option<u8> {
     let stores = sources | layout.mask_of(|store| store.role == StoreRole::Regular);
     let is_in_place = |(index, chunk): (usize, &Stored)| {
         let Ok(node) = state.membership().find_node(&chunk.node).map(|it| it.node_id) else { return false };
-        let ordinal = chunk.id.ordinal;
-        (stores & layout.stores_on(node)) >> ordinal & 1 == 1
+        let store_number = chunk.id.store_number;
+        (stores & layout.stores_on(node)) >> store_number & 1 == 1
             && (!is_stripe || usize::from(chunk.position()) == index)
-            && chunks[..index].iter().all(|it| it.id.ordinal != ordinal)
+            && chunks[..index].iter().all(|it| it.id.store_number != store_number)
             && chunk.seal == first.seal
     };
     if first.length < SECTOR_BYTES || !chunks.iter().enumerate().all(is_in_place) {

@@ -220,13 +220,14 @@ async fn chunk_problem(bed: &Testbed) -> Option<String> {
             let group = state.catalog().group_of_lane(GroupId(chunk.lane.key.0)).map(|(_, group)| group);
             let is_shard = chunk.kind == SegmentKind::Shard;
             let layout = group.map(|group| if is_shard { &group.shard_layout } else { &group.layout });
-            let has_store =
-                |it: &&Layout| it.regular().any(|store| (store.number, store.node) == (chunk.ordinal, node));
+            let has_store = |it: &&Layout| {
+                it.regular().any(|store| (store.number, store.node) == (chunk.store_number, node))
+            };
             let Some(layout) = layout.filter(has_store).filter(|_| !is_shard || !data.is_empty()) else {
                 return Some(format!("{} has the orphan {chunk:?}", machine.name));
             };
             let entry = segments.entry((chunk.lane.key, chunk.segment, chunk.kind));
-            entry.or_insert((layout, Vec::new())).1.push(chunk.ordinal);
+            entry.or_insert((layout, Vec::new())).1.push(chunk.store_number);
             if let Some(code) = group.and_then(|it| it.policy.erasure_code).filter(|_| is_shard) {
                 let code = Code::new(code.data(), code.parity()).expect("a valid code");
                 let entry = stripes.entry((chunk.lane.key, chunk.segment));

@@ -211,7 +211,8 @@ async fn return_with_other_store(script: &Script) {
     bed.wait_until(|| store().is_some()).await;
     script.ensure("script", store() != former, "the new store has the number of the former one").await;
     machine.bays.plug(&path, disk);
-    let has_former = chunks_on(bed, &machine, &[disk]).await.iter().any(|(id, _)| Some(id.ordinal) == former);
+    let has_former =
+        chunks_on(bed, &machine, &[disk]).await.iter().any(|(id, _)| Some(id.store_number) == former);
     script.ensure("script", has_former, "the disk has no chunk of the former replica").await;
     bed.await_health().await;
 }

@@ -78,7 +78,7 @@ fn was_missing(state: &State, earlier: &Survey, chunk: &Stored) -> bool {
     let is_whole = |it: &Stored| chunk.id.kind != SegmentKind::Log || it.length >= chunk.length;
     let had_all_replicas =
         state.catalog().group_of_lane(GroupId(chunk.id.lane.key.0)).is_some_and(|(_, group)| {
-            let whole = store_mask(chunks.iter().filter(|it| is_whole(it)).map(|it| it.id.ordinal));
+            let whole = store_mask(chunks.iter().filter(|it| is_whole(it)).map(|it| it.id.store_number));
             let replicas = whole & group.layout.mask_of(|store| store.role != StoreRole::Spare);
             !is_shard && replicas.count_ones() >= group.policy.replicas.into()
         });

@@ -26,7 +26,7 @@ pub const TABLE_SLOTS_MAX: usize = (PAGE - LIST_AT) / size_of::<u32>();
 const NOT_SAVED: u8 = 0;
 const LABEL: LabelLayout = LabelLayout {
     kind: 1,
-    replica: 2,
+    store_number: 2,
     lane_index: 4,
     key: 8,
     segment: 16,

@@ -20,7 +20,7 @@ pub const HEADER_BYTES: usize = 512;
 const MAGIC: [u8; 8] = *b"ASHLSLOT";
 const LABEL: LabelLayout = LabelLayout {
     kind: 13,
-    replica: 14,
+    store_number: 14,
     lane_index: 44,
     key: 48,
     segment: 56,
@@ -128,7 +128,7 @@ impl SlotHeader {
 /// The offsets of the fields of a [`Label`] in a structure, in bytes.
 pub(super) struct LabelLayout {
     pub kind: usize,
-    pub replica: usize,
+    pub store_number: usize,
     pub lane_index: usize,
     pub key: usize,
     pub segment: usize,
@@ -140,7 +140,7 @@ pub(super) struct LabelLayout {
 impl LabelLayout {
     pub fn encode(&self, bytes: &mut [u8], Label { id, epoch, secret }: Label) {
         bytes[self.kind] = id.kind as u8;
-        bytes[self.replica] = id.ordinal;
+        bytes[self.store_number] = id.store_number;
         put(bytes, self.lane_index, id.lane.index.to_le_bytes());
         put(bytes, self.key, id.lane.key.0.to_le_bytes());
         put(bytes, self.segment, id.segment.0.to_le_bytes());
@@ -157,8 +157,8 @@ impl LabelLayout {
             SegmentSecret(*bytes[self.secret..].first_chunk().expect("the structure has room for a secret"));
         let creation =
             CreationNumber::checked(u64_at(bytes, self.creation)).ok_or(DecodeError::Field("creation"))?;
-        let id = ChunkId { lane, segment, kind, ordinal: u8_at(bytes, self.replica), creation };
-        valid(id.is_valid(), "replica")?;
+        let id = ChunkId { lane, segment, kind, store_number: u8_at(bytes, self.store_number), creation };
+        valid(id.is_valid(), "store")?;
         Ok(Label { id, epoch: Epoch(u64_at(bytes, self.epoch)), secret })
     }
 }
@@ -188,10 +188,10 @@ pub(super) mod tests {
             0..crate::ids::STORES_MAX as u8,
             creation,
         );
-        fields.prop_map(|((key, lane, epoch, secret), segment, kind, ordinal, creation)| {
+        fields.prop_map(|((key, lane, epoch, secret), segment, kind, store_number, creation)| {
             let lane = LaneId { key: LaneKey(key), index: lane };
             Label {
-                id: ChunkId { lane, segment: SegmentId(segment), kind, ordinal, creation },
+                id: ChunkId { lane, segment: SegmentId(segment), kind, store_number, creation },
                 epoch: Epoch(epoch),
                 secret: SegmentSecret(secret),
             }

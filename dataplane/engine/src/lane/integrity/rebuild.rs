@@ -235,7 +235,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
                     let sources =
                         stripe.indexes().filter_map(|it| stripe.shard(it)).filter(Shard::is_healthy);
                     let target = segments.stripes().target_of(stripe, *index);
-                    (None, StoreSet::EMPTY, sources.map(|it| it.id.ordinal).chain(target).collect())
+                    (None, StoreSet::EMPTY, sources.map(|it| it.id.store_number).chain(target).collect())
                 }
             };
             let of_rank = flows.entry(RepairRank::of(rank)).or_default();

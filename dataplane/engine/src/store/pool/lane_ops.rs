@@ -80,7 +80,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             let mut seen = 0_u64;
             let is_first = |stat: &ChunkStat| {
                 let before = seen;
-                seen |= 1 << stat.id.ordinal;
+                seen |= 1 << stat.id.store_number;
                 seen != before
             };
             for stat in select_chunks(self, lane, SLICE_ITEMS, is_first).await {
@@ -166,7 +166,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         }
         if !is_in_use() {
             self.inner.fences.forget_lane(key);
-            self.inner.ordinals.borrow_mut().retain(|lane, _| lane.key != key);
+            self.inner.store_numbers.borrow_mut().retain(|lane, _| lane.key != key);
             self.inner.reservations.borrow_mut().remove(&LaneId { key, index: 0 });
         }
         Ok(())

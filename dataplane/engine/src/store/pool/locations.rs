@@ -136,7 +136,7 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
         let id = location.id;
         for (device, change) in [(location.pending_device.replace(device), -1), (device, 1)] {
             if let Some(device) = device {
-                self.pending.entry(device).or_default().add(id.lane, id.ordinal, change);
+                self.pending.entry(device).or_default().add(id.lane, id.store_number, change);
             }
         }
     }
@@ -165,10 +165,10 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
         self.counts.0.keys().copied()
     }
 
-    /// Returns the number of chunks of `lane` with an ordinal in the bit mask `ordinals`, including those being
+    /// Returns the number of chunks of `lane` with an store number in the bit mask `store_numbers`, including those being
     /// created.
-    pub fn chunk_count(&self, lane: LaneId, ordinals: u64) -> u32 {
-        self.counts.of(lane, ordinals)
+    pub fn chunk_count(&self, lane: LaneId, store_numbers: u64) -> u32 {
+        self.counts.of(lane, store_numbers)
     }
 
     /// Returns the number of chunks on `device`, including pending ones.
@@ -190,8 +190,8 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
     }
 
     /// Returns the part of [`Self::chunk_count`] that is on `device`.
-    pub fn chunk_count_on(&self, lane: LaneId, ordinals: u64, device: Uuid) -> u32 {
-        self.counts_on(device).map(|counts| counts.of(lane, ordinals)).sum()
+    pub fn chunk_count_on(&self, lane: LaneId, store_numbers: u64, device: Uuid) -> u32 {
+        self.counts_on(device).map(|counts| counts.of(lane, store_numbers)).sum()
     }
 
     fn counts_on(&self, device: Uuid) -> impl Iterator<Item = &Counts> {
@@ -203,7 +203,7 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
     }
 
     fn count(&mut self, location: &ChunkLocation<E, D>, change: i32) {
-        let (lane, index) = (location.id.lane, location.id.ordinal);
+        let (lane, index) = (location.id.lane, location.id.store_number);
         if !location.is_orphan() {
             self.counts.add(lane, index, change);
         }

@@ -45,8 +45,8 @@ use super::status::ChunkRecord;
 use super::table::first_of;
 use super::{Attachment, ChunkStore, Driver};
 use crate::chunks::{
-    ChunkStat, Chunks, GcResponse, Inventory, Ordinals, RepairRank, Reservation, Reserve, StoreError,
-    StoreInfo, revision_of,
+    ChunkStat, Chunks, GcResponse, Inventory, RepairRank, Reservation, Reserve, StoreError, StoreInfo,
+    StoreNumbers, revision_of,
 };
 use crate::format::store::Label;
 use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret, StoreSet};
@@ -97,8 +97,8 @@ struct PoolInner<E, D> {
     gc_requests: Rc<GcRequests>,
     repairs: AnnouncedRepairs,
     fences: LaneFences,
-    /// The ordinals that each lane was last known to have here. If unknown, all count as active.
-    ordinals: RefCell<BTreeMap<LaneId, Ordinals>>,
+    /// The store numbers that each lane was last known to have here. If unknown, all count as active.
+    store_numbers: RefCell<BTreeMap<LaneId, StoreNumbers>>,
     inventory: RefCell<Option<InventorySource>>,
     /// Counts the changes that no owner has asked for.
     changes: Cell<u64>,
@@ -110,7 +110,7 @@ struct PoolInner<E, D> {
 /// Constraints on the device of a new chunk.
 #[derive(Clone, Default)]
 struct PlacementHint {
-    /// For a new segment of a replicated log: the writer's epoch and the active replica ordinals.
+    /// For a new segment of a replicated log: the writer's epoch and the active replica store numbers.
     log: Option<(Epoch, StoreSet)>,
     /// True if the writer itself asked for a slot of the reserve.
     is_urgent: bool,
@@ -143,7 +143,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             gc_requests: Rc::default(),
             repairs: AnnouncedRepairs::default(),
             fences: LaneFences::default(),
-            ordinals: RefCell::default(),
+            store_numbers: RefCell::default(),
             inventory: RefCell::default(),
             changes: Cell::default(),
             detacher: Detacher::start(driver.env()),
@@ -397,9 +397,9 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         self.changes.update(|changes| changes + 1);
     }
 
-    /// Returns the bit mask of the ordinals of `lane` for which the pool takes new chunks.
-    fn active_ordinals(&self, lane: LaneId) -> u64 {
-        self.ordinals.borrow().get(&lane).map_or(u64::MAX, |ordinals| ordinals.active)
+    /// Returns the bit mask of the store numbers of `lane` for which the pool takes new chunks.
+    fn active_store_numbers(&self, lane: LaneId) -> u64 {
+        self.store_numbers.borrow().get(&lane).map_or(u64::MAX, |store_numbers| store_numbers.active)
     }
 
     /// Returns the devices of `class` on which a chunk creation or a fence has timed out, provided that another device of that
@@ -491,9 +491,10 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Returns true if every store that accepts chunks is excluded, because it holds another replica or by
     /// `hint`.
     fn has_no_eligible_device(&self, id: ChunkId, hint: &PlacementHint) -> bool {
-        let (mut excluded, pins) = (self.siblings(id, self.active_ordinals(id.lane)), self.pins(id, hint));
+        let (mut excluded, pins) =
+            (self.siblings(id, self.active_store_numbers(id.lane)), self.pins(id, hint));
         excluded.extend(&hint.avoid);
-        excluded.extend(pins.iter().filter(|pin| pin.replica != id.ordinal).map(|pin| pin.device));
+        excluded.extend(pins.iter().filter(|pin| pin.replica != id.store_number).map(|pin| pin.device));
         let is_eligible = |store: &Rc<PoolDevice<E, D>>| {
             let device = store.device();
             store.is_open() && !excluded.contains(&device) && !self.fences.hides(id.lane.key, device)
@@ -531,20 +532,20 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let harmless: Vec<_> = candidates.iter().copied().filter(is_harmless).collect();
         let pins = self.pins(id, hint);
         // The replicas of a segment are spread anyway, and need the emptiest devices to fill the pool.
-        let is_alone = self.ordinals.borrow().get(&id.lane).is_none_or(|it| it.replicas() == 1);
+        let is_alone = self.store_numbers.borrow().get(&id.lane).is_none_or(|it| it.replicas() == 1);
         let overused = self
             .recent
             .borrow()
             .get(&hint.class)
             .and_then(|it| it.overused(candidates.len()))
             .filter(|_| is_alone);
-        let apart_from = |ordinals| {
-            let mut excluded = self.siblings(id, ordinals);
+        let apart_from = |store_numbers| {
+            let mut excluded = self.siblings(id, store_numbers);
             excluded.extend(tried);
             let request = Request {
                 segment: id.segment,
                 is_urgent: hint.is_urgent,
-                replica: id.ordinal,
+                replica: id.store_number,
                 replicas: hint.log.map_or(StoreSet::EMPTY, |(_, replicas)| replicas),
                 excluded: &excluded,
                 pins: &pins,
@@ -552,8 +553,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             };
             choose(&request, &harmless).or_else(|| choose(&request, &candidates))
         };
-        // The policy counts on an ordinal that is not active here only where it is moving to.
-        let device = apart_from(u64::MAX).or_else(|| apart_from(self.active_ordinals(id.lane)))?;
+        // The policy counts on an store number that is not active here only where it is moving to.
+        let device = apart_from(u64::MAX).or_else(|| apart_from(self.active_store_numbers(id.lane)))?;
         self.store(device).ok()
     }
 
@@ -563,14 +564,14 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     }
 
     /// Returns the devices that hold other replicas of the segment, or other shards of the stripe, with an index
-    /// in the bit mask `ordinals`.
-    fn siblings(&self, id: ChunkId, ordinals: u64) -> Vec<Uuid> {
+    /// in the bit mask `store_numbers`.
+    fn siblings(&self, id: ChunkId, store_numbers: u64) -> Vec<Uuid> {
         let locations = self.locations.borrow();
 
-        let ordinals = ordinals & !(1 << id.ordinal);
+        let store_numbers = store_numbers & !(1 << id.store_number);
         let others = locations
             .range(ChunkId::all_of(id.lane, id.segment))
-            .filter(|(other, _)| ordinals >> other.ordinal & 1 == 1);
+            .filter(|(other, _)| store_numbers >> other.store_number & 1 == 1);
         others
             .flat_map(|(_, location)| [Some(location.device()), location.pending_device.get()])
             .flatten()

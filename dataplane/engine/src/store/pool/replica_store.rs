@@ -16,8 +16,8 @@ use super::placement::Pin;
 use super::reservation::max_segments;
 use super::{PlacementHint, Pool, PoolChunk, PoolInner};
 use crate::chunks::{
-    ChunkStat, Chunks, GcResponse, Inventory, Numbers, Ordinals, RepairRank, Reservation, Reserve,
-    StoreError, StoreInfo, revision_of,
+    ChunkStat, Chunks, GcResponse, Inventory, Numbers, RepairRank, Reservation, Reserve, StoreError,
+    StoreInfo, StoreNumbers, revision_of,
 };
 use crate::ids::{
     ChunkId, CreationNumber, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret,
@@ -28,8 +28,8 @@ use crate::ids::{
 pub struct ReplicaStore<E, D> {
     pool: Pool<E, D>,
     store_number: u8,
-    /// All ordinals of the lane in this pool.
-    ordinals: Rc<Cell<Ordinals>>,
+    /// All store numbers of the lane in this pool.
+    store_numbers: Rc<Cell<StoreNumbers>>,
     /// The lane's chunk size in bytes, or `None` if it has the geometry of the pool's devices.
     chunk_bytes: Option<u32>,
     /// The class of its devices. Its chunk handles share this cell.
@@ -40,7 +40,7 @@ impl<E, D> Clone for ReplicaStore<E, D> {
     fn clone(&self) -> Self {
         Self {
             pool: self.pool.clone(),
-            ordinals: Rc::clone(&self.ordinals),
+            store_numbers: Rc::clone(&self.store_numbers),
             class: Rc::clone(&self.class),
             ..*self
         }
@@ -95,7 +95,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             if let Some(device) =
                 written.or(location.pending_device.get()).filter(|_| id.creation == CreationNumber::ORIGINAL)
             {
-                open.push(Pin { device, segment: id.segment, replica: id.ordinal });
+                open.push(Pin { device, segment: id.segment, replica: id.store_number });
             }
         }
         open
@@ -103,14 +103,19 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
 }
 
 impl<E: Env, D: Disk> ReplicaStore<E, D> {
-    /// Returns the store of `store_number`, which is one of the `ordinals` of a lane in `pool`. The lane has chunks of
+    /// Returns the store of `store_number`, which is one of the `store_numbers` of a lane in `pool`. The lane has chunks of
     /// `chunk_bytes` and [`LANE_ALIGN_BYTES`](crate::chunks::LANE_ALIGN_BYTES), or else the geometry of the devices.
     #[must_use]
-    pub fn new(pool: &Pool<E, D>, store_number: u8, ordinals: Ordinals, chunk_bytes: Option<u32>) -> Self {
+    pub fn new(
+        pool: &Pool<E, D>,
+        store_number: u8,
+        store_numbers: StoreNumbers,
+        chunk_bytes: Option<u32>,
+    ) -> Self {
         Self {
             pool: pool.clone(),
             store_number,
-            ordinals: Rc::new(Cell::new(ordinals)),
+            store_numbers: Rc::new(Cell::new(store_numbers)),
             chunk_bytes,
             class: Rc::default(),
         }
@@ -119,7 +124,7 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
     /// Returns the stores of a lane that has all its `replicas` in `pool`, and the geometry of the devices.
     #[must_use]
     pub fn all(pool: &Pool<E, D>, replicas: usize) -> Vec<Self> {
-        (0..replicas as u8).map(|index| Self::new(pool, index, Ordinals::first(replicas), None)).collect()
+        (0..replicas as u8).map(|index| Self::new(pool, index, StoreNumbers::first(replicas), None)).collect()
     }
 
     /// Returns the pool.
@@ -139,13 +144,13 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
         let mut hint =
             PlacementHint { is_urgent: reserve != Reserve::None, class, ..PlacementHint::default() };
         if epoch >= self.pool.fence_of(id.lane.key) {
-            self.pool.inner.ordinals.borrow_mut().insert(id.lane, self.ordinals.get());
+            self.pool.inner.store_numbers.borrow_mut().insert(id.lane, self.store_numbers.get());
         }
-        if self.ordinals.get().replicas() > 1 {
+        if self.store_numbers.get().replicas() > 1 {
             // Prefer one replica fewer to a replica on an unresponsive device.
             hint.avoid = self.pool.inner.unresponsive_devices(class);
             let is_new_log = id.kind == SegmentKind::Log && id.creation == CreationNumber::ORIGINAL;
-            hint.log = is_new_log.then_some((epoch, StoreSet(self.ordinals.get().active)));
+            hint.log = is_new_log.then_some((epoch, StoreSet(self.store_numbers.get().active)));
         }
         self.pool.begin_create(id, epoch, secret, reserve, hint, Some(Rc::clone(&self.class)))
     }
@@ -162,7 +167,7 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
 
     /// Returns true if `id` has this store's number.
     fn is_own(&self, id: ChunkId) -> bool {
-        id.ordinal == self.store_number
+        id.store_number == self.store_number
     }
 }
 
@@ -170,7 +175,7 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     type Chunk = PoolChunk<E, D>;
 
     fn info(&self) -> StoreInfo {
-        let info = self.pool.info_for(self.class.get(), self.ordinals.get().replicas());
+        let info = self.pool.info_for(self.class.get(), self.store_numbers.get().replicas());
         self.chunk_bytes.map_or(info, |chunk_bytes| info.for_lane(chunk_bytes))
     }
 
@@ -179,12 +184,12 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     }
 
     fn can_hold(&self, existing: u64) -> bool {
-        self.ordinals.get().has_device(self.pool.writable_devices(self.class.get()), existing)
+        self.store_numbers.get().has_device(self.pool.writable_devices(self.class.get()), existing)
             && self.chunk_bytes.is_none_or(|bytes| self.pool.info().suits(bytes))
     }
 
-    fn set_ordinals(&self, ordinals: &[Ordinals]) {
-        self.ordinals.set(ordinals[0]);
+    fn set_store_numbers(&self, store_numbers: &[StoreNumbers]) {
+        self.store_numbers.set(store_numbers[0]);
     }
 
     fn device_count(&self) -> usize {
@@ -201,11 +206,11 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        self.pool.inner.ordinals.borrow_mut().insert(lane, self.ordinals.get());
+        self.pool.inner.store_numbers.borrow_mut().insert(lane, self.store_numbers.get());
         ready(self.pool.inner.reserve_space(
             lane,
             self.class.get(),
-            Reservation { replicas: self.ordinals.get().replicas() as u8, ..reservation },
+            Reservation { replicas: self.store_numbers.get().replicas() as u8, ..reservation },
             force,
         ))
     }
@@ -282,7 +287,7 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let spare = self.ordinals.get().held().count_ones().saturating_sub(1) as usize;
+        let spare = self.store_numbers.get().held().count_ones().saturating_sub(1) as usize;
         self.pool.inner.detacher.run(Rc::clone(&self.pool.inner).fence(key, epoch, spare))
     }
 

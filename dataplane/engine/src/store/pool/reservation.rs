@@ -20,7 +20,7 @@ use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::{Pool, PoolInner};
-use crate::chunks::{Ordinals, Reservation};
+use crate::chunks::{Reservation, StoreNumbers};
 use crate::ids::{ChunkId, DeviceClass, LaneId};
 
 /// The space reservation of each lane, and the class of the devices that it is for.
@@ -45,12 +45,18 @@ impl Promises {
 }
 
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// Reserves `segments` on the devices of `class` for a lane that has `ordinals` here, whether or not the space is available.
+    /// Reserves `segments` on the devices of `class` for a lane that has `store_numbers` here, whether or not the space is available.
     /// A node does that for each reservation from before its restart, before it serves any lane. The lane's next request
     /// replaces the reservation.
-    pub fn restore_reservation(&self, lane: LaneId, class: DeviceClass, segments: u32, ordinals: Ordinals) {
-        self.inner.ordinals.borrow_mut().insert(lane, ordinals);
-        let reservation = Reservation { segments, replicas: ordinals.replicas() as u8 };
+    pub fn restore_reservation(
+        &self,
+        lane: LaneId,
+        class: DeviceClass,
+        segments: u32,
+        store_numbers: StoreNumbers,
+    ) {
+        self.inner.store_numbers.borrow_mut().insert(lane, store_numbers);
+        let reservation = Reservation { segments, replicas: store_numbers.replicas() as u8 };
         self.inner.reserve_space(lane, class, reservation, true).expect("a forced reservation succeeds");
     }
 
@@ -167,9 +173,10 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Returns the number of chunks that count against the reservation of `lane`. Those on the `foreign` devices do not, because
     /// they have yet to move into the reservation.
     fn chunks_except(&self, lane: LaneId, foreign: &[Uuid]) -> u32 {
-        let (locations, ordinals) = (self.locations.borrow(), self.active_ordinals(lane));
-        let outside = foreign.iter().map(|device| locations.chunk_count_on(lane, ordinals, *device)).sum();
-        locations.chunk_count(lane, ordinals).saturating_sub(outside)
+        let (locations, store_numbers) = (self.locations.borrow(), self.active_store_numbers(lane));
+        let outside =
+            foreign.iter().map(|device| locations.chunk_count_on(lane, store_numbers, *device)).sum();
+        locations.chunk_count(lane, store_numbers).saturating_sub(outside)
     }
 }
 

@@ -180,7 +180,7 @@ fn check_replicas_match(world: &World) -> Result<(), String> {
             {
                 return Err(format!("{id:?}: {what}"));
             }
-            if usize::from(id.ordinal) >= world.replicas {
+            if usize::from(id.store_number) >= world.replicas {
                 return Err(format!("{id:?} exceeds the replica count"));
             }
             let Some(first) = segments.get(&id.segment) else {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunks, Ordinals, Reserve, StoreError};
+use ashlar_engine::chunks::{Chunks, Reserve, StoreError, StoreNumbers};
 use ashlar_engine::encryption::XtsKey;
 use ashlar_engine::ids::{
     ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret,
@@ -514,7 +514,7 @@ impl World {
 pub async fn stores_in(pool: &AnyPool<SimEnv, TestDisk>, lane: LaneId, count: usize) -> Vec<Store> {
     let mut stores = Vec::new();
     for number in 0..count as u8 {
-        stores.push(pool.store(lane, number, Ordinals::first(count), None).await);
+        stores.push(pool.store(lane, number, StoreNumbers::first(count), None).await);
     }
     stores
 }

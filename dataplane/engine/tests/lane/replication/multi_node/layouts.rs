@@ -85,7 +85,7 @@ impl Cluster {
             }
             for process in nodes.iter().map(|at| self.process(*at)) {
                 let mut ids = process.pool.chunks_of_lane(LANE.key).await;
-                ids.retain(|id| id.lane == kind.lane_id(LANE) && leaving.contains(id.ordinal));
+                ids.retain(|id| id.lane == kind.lane_id(LANE) && leaving.contains(id.store_number));
                 ids.iter().for_each(|id| self.control_state.auditor.before_deletion(*id));
                 assert_eq!(
                     process.pool.discard_chunks(&ids, process.pool.fence_of(LANE.key)).await,

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use ashlar_chunk_service::{Connection, serve, serve_pulls, services};
-use ashlar_engine::chunks::{Chunks, Inventory, Ordinals};
+use ashlar_engine::chunks::{Chunks, Inventory, StoreNumbers};
 use ashlar_engine::ids::Epoch;
 use ashlar_engine::lane::RebuildBudget;
 use ashlar_engine::layout::{StoreKind, StoreRecord};
@@ -139,9 +139,17 @@ impl Process {
 
     /// Returns the part of the store `record` on node `to`.
     pub fn store_on(&self, to: usize, kind: StoreKind, record: &StoreRecord) -> RemoteStore {
-        let (ordinals, link) = (Ordinals { active: 1 << record.number, retained: 0 }, self.link_to(to));
-        let create =
-            || RemoteStore::new(&link, kind.lane_id(LANE), record.number, ordinals, Some(self.chunk_bytes()));
+        let (store_numbers, link) =
+            (StoreNumbers { active: 1 << record.number, retained: 0 }, self.link_to(to));
+        let create = || {
+            RemoteStore::new(
+                &link,
+                kind.lane_id(LANE),
+                record.number,
+                store_numbers,
+                Some(self.chunk_bytes()),
+            )
+        };
         self.stores
             .borrow_mut()
             .entry((to, kind, record.number, record.joined))

@@ -34,7 +34,7 @@ impl Cluster {
     async fn return_from_spares(&self, lane: &SimLane) {
         self.rebuild_all(lane).await;
         let regular = self.planner().layout().regular();
-        let is_empty = |at| self.chunks_on(at).iter().all(|it| regular.contains(it.id.ordinal));
+        let is_empty = |at| self.chunks_on(at).iter().all(|it| regular.contains(it.id.store_number));
         for _ in 0..150 {
             let is_vacated = lane.replication_status().vacated == self.planner().layout().spares();
             if is_vacated && (0..self.nodes.len()).all(is_empty) {

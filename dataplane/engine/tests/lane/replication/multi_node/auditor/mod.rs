@@ -191,7 +191,7 @@ impl Auditor {
     pub fn check_release(&self, kind: ashlar_engine::layout::StoreKind, number: u8) {
         self.read_runs(&self.disks.scan());
         if let Some(id) =
-            self.listed().iter().find(|id| id.lane == kind.lane_id(LANE) && id.ordinal == number)
+            self.listed().iter().find(|id| id.lane == kind.lane_id(LANE) && id.store_number == number)
         {
             self.fail(5, format!("store {number} is released while the committed lane record lists {id:?}"));
         }
