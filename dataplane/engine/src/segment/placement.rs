@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 
 use super::Segments;
 use crate::chunks::{Chunks, Space, StoreError, StoreInfo};
-use crate::ids::{CreationNumber, STORES_MAX, SegmentId, StoreSet};
+use crate::ids::{STORES_MAX, SegmentId, StoreSet};
 use crate::segment::ReplicaError;
 use crate::uncommitted::ListChange;
 
@@ -205,7 +205,10 @@ impl<C: Chunks> Segments<C> {
             return placed;
         }
         // A store that is down keeps its place. The planner decides when it has been down for too long.
-        let kept = placed.with(listed.iter().filter(|at| !self.is_usable(*at)).collect());
+        let is_down = |at: &u8| !self.is_usable(*at);
+        // A replica on a leaving device moves within its node, if that node has space.
+        let within_node = self.leaving_replicas(segment).iter().filter(|at| self.free_slots_in(*at) > 0);
+        let kept = placed.with(listed.iter().filter(is_down).chain(within_node).collect());
         let rank = |copyset: StoreSet| {
             let lacking = copyset.without(kept).iter();
             let possible: StoreSet =
@@ -236,12 +239,6 @@ impl<C: Chunks> Segments<C> {
     pub(crate) fn drop_surplus(&self, segment: SegmentId, surplus: StoreSet) {
         self.uncommitted().note(segment, ListChange::Move);
         self.inner.update(segment, |entry| entry.remove(surplus));
-    }
-
-    /// Returns true if this owner has written a replica of `segment` as a copy, and has thus verified its contents.
-    pub(crate) fn has_verified_copy(&self, segment: SegmentId) -> bool {
-        let (list, first_own) = (self.chunk_list(segment), CreationNumber::of_copy(self.epoch(), 1));
-        self.copyset_of(segment).iter().any(|at| list.get(at) >= first_own)
     }
 
     /// Returns the stores in which an unlisted chunk of `segment` can be of no use: all those outside its copyset, if each

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::{Shard, Stripe, Stripes};
+use super::{Code, Shard, Stripe, Stripes};
 use crate::chunks::Chunks;
 use crate::ids::StoreSet;
 
@@ -33,6 +33,8 @@ pub struct ShardStatus {
     pub rebuildable_shards: u64,
     /// The stripes whose code is not the lane's, and which await conversion.
     pub outdated_stripes: u64,
+    /// The erasure code that the lane gives to new stripes, and with which it compares the existing ones.
+    pub code: Option<Code>,
 }
 
 impl ShardStatus {

@@ -86,6 +86,11 @@ impl<C: Chunks> Stripes<C> {
         self.stores().get(record.number).filter(|it| it.joined == record.joined).map(|it| it.store.clone())
     }
 
+    /// Returns the store for shards with this `number`, if the layout has it.
+    pub fn store(&self, number: u8) -> Option<C> {
+        self.stores().get(number).map(|it| it.store.clone())
+    }
+
     /// Follows `layout`. `stores` has one element for each of its records for shards. A new store is invisible until it has
     /// been fenced.
     pub fn set_layout(&self, layout: &Layout, stores: Vec<C>) {

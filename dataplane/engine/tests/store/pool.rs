@@ -30,7 +30,7 @@ pub(super) fn device(number: usize) -> Uuid {
 }
 
 fn chunk_id(segment: u64, store_number: u8) -> ChunkId {
-    ChunkId { store_number: store_number, ..id(1, segment) }
+    ChunkId { store_number, ..id(1, segment) }
 }
 
 /// A node with several disks that share one operation counter.

@@ -14,15 +14,17 @@ use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::spawn::yield_now;
 
-use crate::chunks::{Chunk, Chunks, StoreError, heap_buffer};
-use crate::ids::{ChunkId, REPLICAS_MAX, SegmentId};
+use crate::chunks::{Chunk, Chunks, CopyError, CopySpec, RepairRank, StoreError, Verification, heap_buffer};
+use crate::ids::{ChunkId, REPLICAS_MAX, SegmentId, SegmentKind};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
+use crate::lane::copy::Copier;
 use crate::lane::findings::Findings;
-use crate::lane::pacing::rebuild_budget::{Direction, RebuildBudget};
+use crate::lane::pacing::rebuild_budget::{Direction, Queue, RebuildBudget};
 use crate::lane::pools::Pools;
 use crate::lane::requests::Requests;
 use crate::lane::segment_reader::damage::READS;
+use crate::segment::Replica;
 use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
 use crate::timeout::pause_tolerant_sleep;
 
@@ -33,6 +35,7 @@ const PAUSE_INTERVALS: u32 = 3;
 pub(crate) struct ShardRepair<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
     pools: Rc<Pools>,
+    copier: Rc<Copier<E, C>>,
     requests: Rc<Requests<E, C>>,
     findings: Rc<Findings<E, C>>,
 }
@@ -41,12 +44,14 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
     pub(crate) fn new(
         base: &Rc<Base<E, C>>,
         pools: &Rc<Pools>,
+        copier: &Rc<Copier<E, C>>,
         requests: &Rc<Requests<E, C>>,
         findings: &Rc<Findings<E, C>>,
     ) -> Self {
         Self {
             base: Rc::clone(base),
             pools: Rc::clone(pools),
+            copier: Rc::clone(copier),
             requests: Rc::clone(requests),
             findings: Rc::clone(findings),
         }
@@ -120,17 +125,48 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         shards
     }
 
+    /// Moves a shard off a leaving store or device: from device to device if the shard is intact, and otherwise through this
+    /// node. Returns true if it has done so.
+    pub(crate) async fn move_shard(
+        &self,
+        shard: &ShardRef<C::Chunk>,
+        rank: RepairRank,
+        budget: &RebuildBudget,
+    ) -> Result<bool, LaneError> {
+        let (stripe, index) = shard;
+        self.base.segments.stripes().locate(stripe);
+        if let Some(old) = stripe.shard(*index).filter(|old| old.is_usable() && old.is_healthy()) {
+            let verification =
+                Verification::Checksum { value: stripe.record().checksums[usize::from(*index)] };
+            let spec = CopySpec { length: stripe.record().length, verification, reads_back: true, rank };
+            let sources = [Replica { store_number: old.id.store_number, chunk: old.chunk }];
+            let fill = async |target: &Replica<C::Chunk>| match self
+                .copier
+                .fill(target, SegmentKind::Shard, &sources, spec, budget)
+                .await
+            {
+                Ok(()) => Ok(true),
+                Err(CopyError::NotIntact | CopyError::SourceUnreachable) => Ok(false),
+                Err(CopyError::Target(error)) => Err(error),
+            };
+            if self.replace_shard(shard, fill).await?.is_some() {
+                self.note_repair(shard);
+                return Ok(true);
+            }
+        }
+        let _permit = budget.admit(Queue::Owner, rank).await;
+        Box::pin(self.rebuild_shard(shard, budget)).await
+    }
+
     /// Writes a shard that is missing, corrupt, on a leaving store or on a leaving device. Returns true if it has done so.
     pub(crate) async fn rebuild_shard(
         &self,
         shard: &ShardRef<C::Chunk>,
         budget: &RebuildBudget,
     ) -> Result<bool, LaneError> {
-        let segments = &self.base.segments;
-        let (stripes, (stripe, index)) = (segments.stripes(), shard);
-        let target = || stripes.target_of(stripe, *index).filter(|_| !stripe.sources().is_empty());
-        let is_due = || target().is_some();
-        stripes.locate(stripe);
+        let (segments, (stripe, index)) = (&self.base.segments, shard);
+        let is_due = || self.target_of(shard).is_some();
+        segments.stripes().locate(stripe);
         if !is_due() {
             return Ok(false);
         }
@@ -141,46 +177,68 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             verified => verified.map(|bytes| (bytes, true)),
         };
         let Some((bytes, is_intact)) = bytes else { return Ok(false) };
-        let number = stripe.record().number;
-        let claim =
-            |store_number| stripes.claim(number, *index, store_number, self.base.new_creation(number)?);
-        let Some(claim) = target().and_then(claim) else { return Ok(false) };
-        self.base.check()?;
-        let written = async {
-            let chunk = segments.with_timeout(claim.create(self.base.epoch, false)).await?;
+        let fill = async |Replica { chunk, .. }: &Replica<C::Chunk>| {
             let mut checksum = DataChecksum::default();
             for (piece, offset) in bytes.chunks(budget.piece_bytes()).zip((0..).step_by(budget.piece_bytes()))
             {
                 let append =
-                    segments.append_all(self.pools.device(), &chunk, self.base.epoch, None, offset, piece);
+                    segments.append_all(self.pools.device(), chunk, self.base.epoch, None, offset, piece);
                 budget.paced(&self.base.env, (chunk.device(), Direction::Write), piece.len(), append).await?;
                 checksum.update(piece);
             }
-            // A drain must not trade a good shard for one that its new device has corrupted.
-            if stripe.shard(*index).is_some_and(|old| old.chunk.is_leaving())
-                && segments.read_back(&chunk, None, stripe.record().length).await? != checksum.value()
-            {
+            // A move must not trade a good shard for one that its new device has corrupted.
+            Ok(!stripe.shard(*index).is_some_and(|old| old.is_usable() || old.chunk.is_leaving())
+                || segments.read_back(chunk, None, stripe.record().length).await? == checksum.value())
+        };
+        let Some(id) = self.replace_shard(shard, fill).await? else { return Ok(false) };
+        if is_intact {
+            self.note_repair(shard);
+        } else {
+            self.give_up(stripe, id);
+        }
+        Ok(true)
+    }
+
+    /// Returns the store for a new chunk of `shard`, unless its stripe has been freed.
+    fn target_of(&self, (stripe, index): &ShardRef<C::Chunk>) -> Option<u8> {
+        self.base.segments.stripes().target_of(stripe, *index).filter(|_| !stripe.sources().is_empty())
+    }
+
+    /// Creates a chunk for `shard`, and calls `fill` with it. If that returns true, seals the chunk, lists it, and returns its ID.
+    async fn replace_shard(
+        &self,
+        shard: &ShardRef<C::Chunk>,
+        fill: impl AsyncFnOnce(&Replica<C::Chunk>) -> Result<bool, StoreError>,
+    ) -> Result<Option<ChunkId>, LaneError> {
+        let (segments, (stripe, index)) = (&self.base.segments, shard);
+        let (number, length) = (stripe.record().number, stripe.record().length);
+        let claim =
+            |at| Some((at, segments.stripes().claim(number, *index, at, self.base.new_creation(number)?)?));
+        let Some((store_number, claim)) = self.target_of(shard).and_then(claim) else { return Ok(None) };
+        self.base.check()?;
+        let written = async {
+            let chunk = segments.with_timeout(claim.create(self.base.epoch, false)).await?;
+            let target = Replica { store_number, chunk };
+            if !fill(&target).await? {
                 return Ok(None);
             }
-            segments.with_timeout(claim.seal(&chunk, self.base.epoch, stripe.record().length)).await?;
-            Ok(Some(chunk))
+            segments.with_timeout(claim.seal(&target.chunk, self.base.epoch, length)).await?;
+            Ok(Some(target.chunk))
         };
         let chunk = match written.await {
-            Err(StoreError::NoDevice | StoreError::Exists | StoreError::NotFound) => return Ok(false),
+            Err(StoreError::NoDevice | StoreError::Exists | StoreError::NotFound) => None,
             // The stripe has been freed meanwhile.
-            Err(StoreError::Disk(_)) if stripe.sources().is_empty() => return Ok(false),
+            Err(StoreError::Disk(_)) if stripe.sources().is_empty() => None,
             written => self.base.check_fence(written)?,
         };
-        let Some(chunk) = chunk else { return Ok(false) };
-        let id = claim.replace(stripe, chunk);
-        if !is_intact {
-            self.give_up(stripe, id);
-            return Ok(true);
-        }
+        Ok(chunk.map(|chunk| claim.replace(stripe, chunk)))
+    }
+
+    /// Records that `shard` has a new chunk, which is intact.
+    fn note_repair(&self, (stripe, index): &ShardRef<C::Chunk>) {
         self.findings.forget_corruptions(stripe.record().number, *index);
         stripe.sources().iter().for_each(|source| self.findings.include(*source));
         self.findings.count_repaired();
-        Ok(true)
     }
 
     /// Handles a shard that could not be read intact. If it must move, returns what is left of it, and whether that is

@@ -138,7 +138,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &appender,
         ));
         let copier = Rc::new(Copier::new(&base));
-        let shards = Rc::new(ShardRepair::new(&base, &pools, &requests, &findings));
+        let shards = Rc::new(ShardRepair::new(&base, &pools, &copier, &requests, &findings));
         let encoder = Rc::new(Encoder::new(
             &base,
             &requests,

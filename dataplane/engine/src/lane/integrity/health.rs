@@ -101,14 +101,13 @@ impl<E: Env, C: Chunks> Health<E, C> {
 
     /// Adds the state of the stripes to `status`, which has that of the replicas.
     fn add_shard_status(&self, status: &mut ReplicationStatus, summary: &Summary) {
-        // Until a postponed switch, a recovery from the disks may choose a checkpoint of the previous owner that lists more.
-        let vacated = if self.base.may_sweep() {
-            self.base.segments.stripes().vacated_stores()
-        } else {
-            StoreSet::EMPTY
+        let vacated = self.base.segments.stripes().vacated_stores();
+        let shards = ShardStatus {
+            outdated_stripes: self.encoder.outdated_stripes(),
+            code: self.encoder.code(),
+            vacated,
+            ..summary.shards
         };
-        let shards =
-            ShardStatus { outdated_stripes: self.encoder.outdated_stripes(), vacated, ..summary.shards };
         status.degraded_segments += shards.degraded_stripes;
         status.degraded_bytes += shards.degraded_bytes;
         status.rebuild_bytes += shards.rebuild_bytes;
@@ -188,6 +187,10 @@ impl<E: Env, C: Chunks> Health<E, C> {
             false => segments.vacated_stores(),
         };
         self.add_shard_status(&mut status, &summary);
+        // Until a postponed switch, a recovery from the disks may choose a checkpoint of the previous owner that lists more.
+        if !self.base.may_sweep() {
+            (status.vacated, status.shards.vacated) = (StoreSet::EMPTY, StoreSet::EMPTY);
+        }
         status.rebuildable_segments *= u64::from(!self.rebuilder.is_postponed());
         status
     }

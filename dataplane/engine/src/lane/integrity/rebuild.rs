@@ -53,8 +53,14 @@ const ANNOUNCEMENT_INTERVAL: Duration = ANNOUNCEMENT_LIFETIME.checked_div(3).unw
 /// A chunk to rebuild, or a segment whose surplus chunks are to be dropped.
 enum Work<K> {
     Replica(MissingReplica),
-    Surplus { segment: SegmentId, len: u32 },
+    Surplus {
+        segment: SegmentId,
+        len: u32,
+    },
+    /// A shard that must be decoded.
     Shard(ShardRef<K>),
+    /// A shard that works, and only has to move.
+    ShardMove(ShardRef<K>),
 }
 
 impl<K: Chunk> Work<K> {
@@ -62,7 +68,7 @@ impl<K: Chunk> Work<K> {
         match self {
             Self::Replica(replica) => replica.len.into(),
             Self::Surplus { len, .. } => (*len).into(),
-            Self::Shard((stripe, _)) => stripe.record().length.into(),
+            Self::Shard((stripe, _)) | Self::ShardMove((stripe, _)) => stripe.record().length.into(),
         }
     }
 
@@ -71,7 +77,7 @@ impl<K: Chunk> Work<K> {
         match self {
             Self::Surplus { .. } => 0,
             Self::Replica(replica) => 1 << replica.store_number,
-            Self::Shard((stripe, index)) => {
+            Self::Shard((stripe, index)) | Self::ShardMove((stripe, index)) => {
                 stripes.target_of(stripe, *index).map_or(0, |target| 1 << (STORES_MAX + usize::from(target)))
             }
         }
@@ -86,8 +92,11 @@ struct Flow<K> {
     shard_stores: StoreSet,
 }
 
-/// The flows by their rank, and then by the store to which their copies go.
-type Flows<K> = BTreeMap<RepairRank, BTreeMap<Option<u8>, Flow<K>>>;
+/// The kind and the number of the store to which the copies of a flow go, or `None` if the owner does the work.
+type Target = Option<(StoreKind, u8)>;
+
+/// The flows by their rank, and then by their target.
+type Flows<K> = BTreeMap<RepairRank, BTreeMap<Target, Flow<K>>>;
 
 /// The state that the flows of one rebuild share.
 struct Pass<'a> {
@@ -221,14 +230,16 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     async fn flows(&self) -> (Flows<C::Chunk>, u64) {
         let segments = &self.base.segments;
         let replicas = self.to_rebuild().await.into_iter();
-        let shards =
-            self.shards.shards_to_rebuild().await.into_iter().map(|(rank, it)| (rank, Work::Shard(it)));
+        let shards = self.shards.shards_to_rebuild().await.into_iter().map(|(rank, it)| {
+            let is_move = it.0.shard(it.1).is_some_and(|old| old.is_usable());
+            (rank, if is_move { Work::ShardMove(it) } else { Work::Shard(it) })
+        });
         let (mut flows, mut total_bytes) = (Flows::new(), 0);
         for (at, (rank, work)) in replicas.chain(shards).enumerate() {
             let (target, stores, shard_stores) = match &work {
                 Work::Replica(MissingReplica { segment, store_number, .. }) => {
                     let stores = segments.stores_of(*segment).with(StoreSet::single(*store_number));
-                    (Some(*store_number), stores, StoreSet::EMPTY)
+                    (Some((StoreKind::Replicas, *store_number)), stores, StoreSet::EMPTY)
                 }
                 Work::Surplus { segment, .. } => (None, segments.copyset_of(*segment), StoreSet::EMPTY),
                 Work::Shard((stripe, index)) => {
@@ -236,6 +247,12 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
                         stripe.indexes().filter_map(|it| stripe.shard(it)).filter(Shard::is_healthy);
                     let target = segments.stripes().target_of(stripe, *index);
                     (None, StoreSet::EMPTY, sources.map(|it| it.id.store_number).chain(target).collect())
+                }
+                Work::ShardMove((stripe, index)) => {
+                    let Some(target) = segments.stripes().target_of(stripe, *index) else { continue };
+                    let source = stripe.shard(*index).map(|it| it.id.store_number);
+                    let stores = source.into_iter().chain([target]).collect();
+                    (Some((StoreKind::Shards, target)), StoreSet::EMPTY, stores)
                 }
             };
             let of_rank = flows.entry(RepairRank::of(rank)).or_default();
@@ -250,11 +267,14 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
     }
 
     /// Does the work of `flow`, whose copies go to the store `target`, unless the lane stops first.
-    async fn run_flow(&self, pass: &Pass<'_>, rank: RepairRank, target: Option<u8>, flow: Flow<C::Chunk>) {
+    async fn run_flow(&self, pass: &Pass<'_>, rank: RepairRank, target: Target, flow: Flow<C::Chunk>) {
         let segments = &self.base.segments;
-        let queue = target.map_or(Queue::Owner, |at| Queue::Target {
-            node: segments.node_of(StoreKind::Replicas, at).unwrap_or(u64::MAX),
-            devices: segments.store(at).device_count(),
+        let queue = target.map_or(Queue::Owner, |(kind, at)| Queue::Target {
+            node: segments.node_of(kind, at).unwrap_or(u64::MAX),
+            devices: match kind {
+                StoreKind::Replicas => segments.store(at).device_count(),
+                StoreKind::Shards => segments.stripes().store(at).map_or(0, |store| store.device_count()),
+            },
         });
         let streams = pass.budget.streams_of(queue).min(flow.work.len());
         let (works, changed) = (RefCell::new(flow.work.into_iter()), WaitList::default());
@@ -298,11 +318,10 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
 
     /// Announces a flow of `rank` to the nodes of its stores. Returns false if one of them has a more urgent flow.
     async fn announce(&self, rank: RepairRank, stores: StoreSet, shard_stores: StoreSet) -> bool {
-        let (segments, layout) = (&self.base.segments, self.base.segments.layout());
+        let segments = &self.base.segments;
         let of_replicas =
             stores.and(segments.all()).without(segments.absent()).iter().map(|at| segments.store(at));
-        let records = layout.shard_stores.iter().filter(|it| shard_stores.contains(it.number));
-        let of_shards = records.filter_map(|record| segments.stripes().known_store(record));
+        let of_shards = shard_stores.iter().filter_map(|at| segments.stripes().store(at));
         let ask = |store: C| async move {
             within(&self.base.env, ANNOUNCEMENT_INTERVAL, store.announce_repair(self.base.id, rank)).await
         };
@@ -319,7 +338,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         // The best copyset for a segment changes as the copysets fill up. Each such change would otherwise cost a further pass.
         if let Work::Replica(replica) = work {
             let missing = self.base.segments.missing_replicas(replica.segment);
-            if let Some(other) = missing.iter().next().filter(|_| !missing.contains(replica.store_number)) {
+            let unclaimed = missing.iter().find(|at| !self.repair.is_claimed(replica.segment, *at));
+            if let Some(other) = unclaimed.filter(|_| !missing.contains(replica.store_number)) {
                 replica.store_number = other;
             }
         }
@@ -336,8 +356,9 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         let copied = match work {
             _ if is_full() => Ok(false),
             Work::Replica(replica) => self.move_replica(*replica, rank, pass.budget).await,
-            Work::Surplus { segment, .. } => self.repair.drop_surplus(*segment, pass.budget).await,
-            Work::Shard(shard) => self.shards.rebuild_shard(shard, pass.budget).await,
+            Work::Surplus { segment, .. } => self.repair.drop_surplus(*segment, false, pass.budget).await,
+            Work::Shard(shard) => Box::pin(self.shards.rebuild_shard(shard, pass.budget)).await,
+            Work::ShardMove(shard) => Box::pin(self.shards.move_shard(shard, rank, pass.budget)).await,
         };
         if copied == Err(LaneError::Full) {
             pass.full.update(|full| full | store_bit);
@@ -352,9 +373,12 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         rank: RepairRank,
         budget: &RebuildBudget,
     ) -> Result<bool, LaneError> {
+        let listed_id = || self.base.segments.listed_id(replica.segment, replica.store_number);
+        let before = listed_id();
         let is_copied = self.repair.copy_replica(replica, rank, budget).await?;
         if is_copied && self.base.segments.may_drop_surplus(replica.segment) {
-            self.repair.drop_surplus(replica.segment, budget).await?;
+            // The replica may also be an old chunk that has only received its seal.
+            self.repair.drop_surplus(replica.segment, listed_id() != before, budget).await?;
         }
         Ok(is_copied)
     }

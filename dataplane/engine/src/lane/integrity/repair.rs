@@ -57,6 +57,8 @@ enum Attempt {
     Listed,
     /// The next attempt takes another source, or goes through this node.
     SourceUnreachable,
+    /// Another task is writing that replica.
+    Claimed,
     NotListed,
 }
 
@@ -177,6 +179,11 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         is_free.then(|| Claim(&self.claimed, (segment, store_number)))
     }
 
+    /// Returns true if a task is writing the replica of `segment` on a store.
+    pub(super) fn is_claimed(&self, segment: SegmentId, store_number: u8) -> bool {
+        self.claimed.borrow().contains(&(segment, store_number))
+    }
+
     /// Verifies and repairs suspect replicas, until the lane is closed or has failed.
     pub(crate) async fn run_repairs(&self) {
         loop {
@@ -286,9 +293,10 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         let MissingReplica { segment, kind, store_number, .. } = what;
         let may_write =
             !self.is_in_run(what) && segments.regular().with(segments.spares()).contains(store_number);
-        let Some(_claim) = self.claim(segment, store_number).filter(|_| may_write) else {
+        if !may_write {
             return Ok(Attempt::NotListed);
-        };
+        }
+        let Some(_claim) = self.claim(segment, store_number) else { return Ok(Attempt::Claimed) };
         // Keeps a concurrent sweep from deleting the copy, which is not listed yet.
         let _creation = segments.begin_creation(segment, StoreSet::single(store_number));
         let Some(creation) = self.base.new_creation(segment) else { return Ok(Attempt::NotListed) };
@@ -348,8 +356,9 @@ impl<E: Env, C: Chunks> Repair<E, C> {
         if self.base.config.planted.list_before_copy() {
             return Ok(chunk);
         }
-        // A drain must not trade a good replica, possibly the only one, for a copy that its new device has corrupted.
-        let reads_back = segments.leaving_replicas(segment).contains(store_number);
+        // A move must not trade a good replica, possibly the only one, for a copy that its new device has corrupted.
+        let reads_back = segments.leaving_replicas(segment).contains(store_number)
+            || !segments.copyset_of(segment).includes(segments.healthy_replicas(segment));
         match source {
             Source::Replica(verification, rank, budget) => {
                 let (target, sources) =
@@ -376,11 +385,12 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     /// if it has done so.
     ///
     /// Suppose that the replica count is lowered, so that a segment on A and B is to stay only on A. The chunk on A may have
-    /// decayed since the last scrub. Unless this owner has just made a verified copy, the replicas that stay are therefore
-    /// read first, and repaired from all chunks.
+    /// decayed since the last scrub. The replicas that stay are therefore read first, and repaired from all chunks, unless
+    /// the caller `has_just_copied` one of them. That copy has been verified.
     pub(super) async fn drop_surplus(
         &self,
         segment: SegmentId,
+        has_just_copied: bool,
         budget: &RebuildBudget,
     ) -> Result<bool, LaneError> {
         let segments = &self.base.segments;
@@ -393,7 +403,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
                 && segments.copyset_of(segment) == copyset
         };
         for store_number in copyset.iter() {
-            if !may_drop() || segments.has_verified_copy(segment) {
+            if !may_drop() || has_just_copied {
                 break;
             }
             budget.acquire(&self.base.env, len).await;
@@ -439,16 +449,17 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             for _ in 0..REPLICAS_MAX {
                 match self.replace_replica(what, Source::Replica(verification, rank, budget)).await? {
                     Attempt::Listed => return Ok(true),
+                    Attempt::Claimed => return Ok(false),
                     Attempt::SourceUnreachable if is_missing() => {}
                     Attempt::SourceUnreachable | Attempt::NotListed => break,
                 }
             }
         }
+        self.base.check()?;
+        let _permit = budget.admit(Queue::Owner, rank).await;
         if !is_missing() {
             return Ok(false);
         }
-        self.base.check()?;
-        let _permit = budget.admit(Queue::Owner, rank).await;
         budget.acquire(&self.base.env, what.len).await;
         self.rebuild_replica(what).await
     }

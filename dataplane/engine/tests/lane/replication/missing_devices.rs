@@ -290,7 +290,7 @@ fn a_lane_does_not_open_without_a_part_of_its_segment_table() {
         fill(&lane, 1500).await;
         drop(lane);
         let mut has_lacked_part = false;
-        for missing in (0..16u64).filter(|mask| mask.count_ones() == 2).map(subset).cycle().take(24) {
+        for missing in (0..16u64).filter(|mask| mask.count_ones() == 2).map(subset).cycle().take(120) {
             let lane = restart(&world, &BTreeSet::new()).await.unwrap();
             lane.loaded().await.unwrap();
             lane.close().await.unwrap();

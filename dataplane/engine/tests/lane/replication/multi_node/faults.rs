@@ -31,6 +31,8 @@ pub struct Wire {
     pub fence_delay_max: Cell<Duration>,
     /// While set, fence requests are held back. It counts them.
     pub held_fences: Cell<Option<u32>>,
+    /// While set, announcements of repairs get no answer. It counts them.
+    pub lost_announcements: Cell<Option<u32>>,
     /// The number of reads so far, and the reads, by that count, that find their store unreachable.
     pub reads: Cell<u32>,
     pub lost_reads: RefCell<Range<u32>>,
@@ -175,6 +177,14 @@ impl Transport for Faulty {
             (_, Some(id)) if wire.read_only.borrow().contains(&id) => {
                 let error = DiskError::Medium("injected".into()).into();
                 self.alter(PoolRequest::Locate { id }, completion, |reply| reply.error = Some(error));
+            }
+            (PoolRequest::AnnounceRepair { .. }, _) if wire.lost_announcements.get().is_some() => {
+                wire.lost_announcements.update(|count| count.map(|count| count + 1));
+                let env = self.env.clone();
+                self.env.spawn(async move {
+                    sleep(&env, REQUEST_TIMEOUT).await;
+                    completion(Err(NoReply::OutcomeUnknown));
+                });
             }
             (PoolRequest::Fence { .. }, _) => self.env.spawn(self.clone().delay_fence(request, completion)),
             (PoolRequest::Reserve { segments, force: false, .. }, _) if segments > limit => {

@@ -640,9 +640,9 @@ fn a_reservation_is_divided_among_the_copysets() {
     });
 }
 
-#[test]
-fn a_move_does_not_replace_the_only_replica_by_what_misdirected_reads_return() {
-    script(1, as_on_a_node, |cluster| async move {
+/// Moves the only replica from node 1 to node 2, at first while the disk of node `faulty` returns wrong blocks.
+fn move_with_misdirected_reads(faulty: usize) {
+    script(1, as_on_a_node, move |cluster| async move {
         let lane = cluster.create_with(&[[1]]).await;
         write(&lane, 0, 7).await.unwrap();
         lane.close().await.unwrap();
@@ -652,14 +652,26 @@ fn a_move_does_not_replace_the_only_replica_by_what_misdirected_reads_return() {
         // The open segments and the checkpoint leave the leaving store first.
         lane.roll().await.unwrap();
 
-        let (control, disk) = (&cluster.world.control, cluster.world.disks[1]);
+        let (control, disk) = (&cluster.world.control, cluster.world.disks[faulty]);
         let faults = DiskFaults { misdirected_read: Rate::ALWAYS, ..Profile::fault_free().disk };
         control.set_disk_faults(disk, Some(faults));
         let _ = lane.rebuild(|_, _| {}).await;
         control.set_disk_faults(disk, None);
+        lane.update_status().await;
+        assert!(faulty == 1 || lane.replication_status().vacated.is_empty(), "no copy was read back");
         cluster.vacate(&lane).await;
         assert_eq!(read(&lane, 0).await, Ok(7));
     });
+}
+
+#[test]
+fn a_move_does_not_replace_the_only_replica_by_what_misdirected_reads_return() {
+    move_with_misdirected_reads(1);
+}
+
+#[test]
+fn a_move_keeps_the_only_replica_until_its_copy_has_been_read_back() {
+    move_with_misdirected_reads(2);
 }
 
 #[test]

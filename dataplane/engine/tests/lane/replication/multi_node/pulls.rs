@@ -1,12 +1,16 @@
 //! Copies from node to node: their way, their verification without a key, and their fallback through the owner.
 //!
-//! The owner is node 0, and node 2 has lost its replica.
+//! The owner is node 0. In most tests, node 2 has lost its replica.
+
+use std::pin::{Pin, pin};
 
 use ashlar_codec::crc32c;
-use ashlar_engine::ids::SegmentKind;
+use ashlar_engine::ids::{DeviceClass, SegmentKind};
 use ashlar_engine::lane::Planted;
+use ashlar_engine::stripe::Code;
+use ashlar_env::join::join;
 
-use super::rebuild::{LARGE_SEGMENTS, with_default_sizes};
+use super::rebuild::{LARGE_SEGMENTS, WRITE_BYTES, unique, with_default_sizes};
 use super::*;
 use crate::harness::cold_start::read_slots;
 use crate::harness::helpers::pool;
@@ -138,4 +142,95 @@ fn a_corrupt_source_never_becomes_a_replica() {
         1,
         "is valid up to",
     );
+}
+
+#[test]
+fn the_layout_changes_while_an_announcement_has_no_answer() {
+    script_on(SMALL_SEGMENTS, 1, with_default_sizes, |cluster| async move {
+        let (lane, lost) = (cluster.lose_large_replica().await, &cluster.wire.lost_announcements);
+        lost.set(Some(0));
+        let change = async {
+            while lost.get() == Some(0) {
+                cluster.sleep(Duration::from_millis(1)).await;
+            }
+            cluster.set_min_replicas(&lane, 1).await;
+        };
+        join([pin!(change) as Pin<&mut dyn Future<Output = ()>>, pin!(cluster.rebuild_all(&lane))]).await;
+    });
+}
+
+/// The copy on node 2 was verified when this owner made it, and has decayed since.
+#[test]
+fn an_earlier_copy_is_read_before_it_becomes_the_only_replica() {
+    script_on(LARGE_SEGMENTS, 1, with_default_sizes, |cluster| async move {
+        let lane = cluster.lose_large_replica().await;
+        cluster.rebuild_all(&lane).await;
+        cluster.misdirect(2, 100).await;
+        cluster.planner().set_copysets(&[[2]]);
+        cluster.set_min_replicas(&lane, 1).await;
+        cluster.vacate(&lane).await;
+        cluster.release().await;
+        for with in 1..=100 {
+            let (at, buf) = (u64::from(with) * WRITE_BYTES as u64, pool().alloc(WRITE_BYTES).await);
+            assert!(lane.disk(3, 4096).read(at, buf).await.unwrap()[..] == unique(with)[..]);
+        }
+    });
+}
+
+/// Each node has a flash device and a hard disk.
+#[test]
+fn a_change_of_the_class_of_a_wide_lane_moves_nothing_between_nodes() {
+    const HDD: DeviceClass = DeviceClass(100);
+    script_on(Size { nodes: 5, devices: 2, ..SMALL_SEGMENTS }, 1, with_default_sizes, |cluster| async move {
+        let (planner, wire) = (cluster.planner(), &cluster.wire);
+        let set_class = |class| planner.change_stores(StoreSet(0b11111), |store| store.class = class);
+        planner.set_copysets(&[[0, 1, 2], [0, 3, 4]]);
+        set_class(DeviceClass::SSD);
+        let lane = cluster.create_planned().await;
+        for at in 0..5 {
+            for (disk, class) in cluster.disks_of(at).zip([DeviceClass::SSD, HDD]) {
+                cluster.process(at).pool.set_device_class(Uuid::from_u128(1 + disk as u128), class).unwrap();
+            }
+        }
+        cluster.fill(&lane).await;
+        cluster.rebuild_all(&lane).await;
+        set_class(HDD);
+        lane.await_layout().await;
+        cluster.sleep(Duration::from_secs(3)).await;
+        wire.read_bytes.take();
+        for _ in 0..3 {
+            lane.rebuild(|_, _| {}).await.unwrap();
+        }
+        let hard_disk_is_used = |at: usize| {
+            let disk = cluster.world.disks[at + 5];
+            read_slots(&|start, len| cluster.world.control.read_durable(disk, start, len)).len() > 5
+        };
+        assert!((0..3).all(hard_disk_is_used) && lane.replication_status().moving_bytes == 0);
+        let mut reads = wire.read_bytes.take();
+        reads.retain(|(by, of), _| by != of);
+        assert!(reads.is_empty(), "{reads:?}");
+    });
+}
+
+#[test]
+fn an_intact_shard_moves_without_the_owner() {
+    for seed in SEEDS {
+        script_on(Size { nodes: 5, ..SMALL_SEGMENTS }, seed, with_default_sizes, |cluster| async move {
+            let (shards, nodes) = (cluster.planner().of(StoreKind::Shards), &cluster.nodes);
+            cluster.world.code.set(Code::new(2, 1));
+            shards.set_copysets(&[[0, 1, 3]]);
+            cluster.planner().set_copysets(&[[0, 1]]);
+            let lane = cluster.create_planned().await;
+            lane.set_erasure_code(cluster.world.code.get());
+            cluster.fill(&lane).await;
+            lane.encode_all().await.unwrap();
+            cluster.wire.read_bytes.take();
+            shards.replace(3, 4);
+            cluster.vacate(&lane).await;
+            let reads = cluster.wire.read_bytes.take();
+            let from_source = [0, 4].map(|by| reads.get(&(nodes[by], nodes[3])).copied().unwrap_or(0));
+            assert!(from_source[0] == 0 && from_source[1] > 4 << 20, "{reads:?}");
+            cluster.audit(&lane).await;
+        });
+    }
 }

@@ -12,7 +12,7 @@ use crate::harness::helpers::pool;
 pub(super) const LARGE_SEGMENTS: Size = Size { nodes: 3, devices: 1, slots: 30, slot_bytes: 4 << 20 };
 
 /// A record size of which no read is a multiple.
-const WRITE_BYTES: usize = 100 << 10;
+pub(super) const WRITE_BYTES: usize = 100 << 10;
 
 pub(super) fn with_default_sizes(config: &mut Setup) {
     **config = LaneConfig::default();
@@ -50,15 +50,20 @@ impl Cluster {
     /// Writes 10 MiB to volume 3, and reopens the lane with an empty store on node 2.
     pub(super) async fn lose_large_replica(&self) -> SimLane {
         let lane = self.create().await;
+        self.fill(&lane).await;
+        lane.close().await.unwrap();
+        self.replace_node(2).await;
+        self.notice_crashes().await;
+        self.open(None).await.unwrap()
+    }
+
+    /// Creates volume 3, and writes 100 [`unique`] pieces to it.
+    pub(super) async fn fill(&self, lane: &SimLane) {
         assert_eq!(lane.create_volume(VolumeId(Uuid::from_u128(9)), 16 << 20).await, Ok(3));
         for with in 1..=100 {
             let at = u64::from(with) * WRITE_BYTES as u64;
             lane.disk(3, 4096).write(at, unique(with), Durability::Fua).await.unwrap();
         }
-        lane.close().await.unwrap();
-        self.replace_node(2).await;
-        self.notice_crashes().await;
-        self.open(None).await.unwrap()
     }
 }
 
