@@ -229,6 +229,11 @@ impl Shared {
         }
     }
 
+    /// Raises POWER ON, RESET for `volume` in all sessions of `target`.
+    pub fn announce_power_on(&self, target: &str, volume: VolumeId) {
+        self.nexuses_of(target).iter().for_each(|nexus| nexus.raise(volume, Asc::POWER_ON));
+    }
+
     /// Records the current configuration and raises unit attentions for the changes since the previous one.
     /// Reactors may call this in any order; announcing a configuration twice has no further effect.
     /// Other tasks run between slices of the units.

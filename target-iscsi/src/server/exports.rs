@@ -110,6 +110,12 @@ impl<V: Volume> Exports<V> {
             if units.len() < target.units.len() {
                 self.incomplete.borrow_mut().insert(name.clone());
             }
+            // A host must not write to another volume at a familiar LUN before the announcement, which comes some steps later.
+            for (lun, old) in before.targets.get(&name).into_iter().flat_map(|old| &old.units) {
+                if let Some(new) = target.units.get(lun).filter(|new| new.volume.id != old.volume.id) {
+                    self.shared.announce_power_on(&name, new.volume.id);
+                }
+            }
             let mut by_name = self.by_name.borrow_mut();
             let export = by_name.entry(name).or_insert_with(|| self.new_export(&target, &portals));
             export.units.borrow_mut().replace(target, Arc::clone(&portals), units);

@@ -7,8 +7,11 @@
 //!   configuration admits. An iSCSI target contains its own credentials.
 //! * A volume loses its attachments no later than it gets others. Otherwise the reactors would not notice that it was
 //!   detached, and would not abort the operations of its former hosts.
+//!
+//! One thing must not be in the first step. Suppose that a configuration both denies host H on a target and attaches volume V to
+//! it. A reactor serves V before the connections of H have ended. Such a target thus gets its new volumes in a later step.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use ashlar_iscsi::view::{self as iscsi, Access, Host, Target};
@@ -27,11 +30,23 @@ pub(super) struct Configuration {
 }
 
 /// Both views of one target. They change in the same step, because they share the handles of its volumes.
+#[derive(Clone)]
 struct Views {
     nqn: String,
     subsystem: Subsystem,
     iqn: String,
     target: Target,
+}
+
+impl Views {
+    /// Returns these views with only those volumes that `before` has too, or `None` if `before` has them all.
+    fn without_new_volumes(&self, before: &Subsystem) -> Option<Self> {
+        let known: BTreeSet<_> = before.namespaces.values().map(|it| it.volume.id).collect();
+        let mut views = self.clone();
+        views.subsystem.namespaces.retain(|_, it| known.contains(&it.volume.id));
+        views.target.units.retain(|_, it| known.contains(&it.volume.id));
+        (views.subsystem.namespaces.len() < self.subsystem.namespaces.len()).then_some(views)
+    }
 }
 
 impl Configuration {
@@ -54,12 +69,14 @@ pub(super) struct Rollout {
     /// The next step, without its share of `deferred`.
     next: Option<Configuration>,
     deferred: VecDeque<Views>,
+    /// True if the next step gets no share of `deferred`.
+    withholds_volumes: bool,
 }
 
 impl Rollout {
     /// Returns a rollout that only repeats `current`.
     pub fn unchanged(current: Configuration) -> Self {
-        Self { next: Some(current), deferred: VecDeque::new() }
+        Self { next: Some(current), deferred: VecDeque::new(), withholds_volumes: false }
     }
 
     /// Plans the steps from `current` to `wanted`. `names` has the NQN and the IQN of each target of `wanted`.
@@ -81,7 +98,8 @@ impl Rollout {
         let hosts = &mut Arc::make_mut(&mut first.nvmeof).hosts;
         slices::for_each(current.nvmeof.hosts.keys(), |nqn| hosts.share_if_equal(nqn, &current.nvmeof.hosts))
             .await;
-        let (mut deferred, mut pacer) = (VecDeque::new(), slices::pacer());
+        let has_other_keys = hosts.changes_since(&current.nvmeof.hosts).next().is_some();
+        let (mut deferred, mut withholds_volumes, mut pacer) = (VecDeque::new(), false, slices::pacer());
         for (nqn, iqn) in names {
             let (subsystem, mut target) =
                 subsystems.remove(&nqn).zip(targets.remove(&iqn)).expect("each target has unique names");
@@ -91,16 +109,30 @@ impl Rollout {
             {
                 *known = Arc::clone(same);
             }
-            let may_wait = match (current.nvmeof.subsystems.get(&nqn), current.iscsi.targets.get(&iqn)) {
-                before if before == (Some(&subsystem), Some(&target)) => continue,
-                (Some(before), Some(_)) => has_same_access(before, &subsystem),
-                before => before == (None, None),
+            let before = (current.nvmeof.subsystems.get(&nqn), current.iscsi.targets.get(&iqn));
+            let (may_wait, restricted) = match before {
+                _ if before == (Some(&subsystem), Some(&target)) => continue,
+                (Some(old), Some(old_target)) => {
+                    let admits_same_hosts = !has_other_keys
+                        && has_same_rules(old, &subsystem)
+                        && (&old_target.access, &old_target.listen) == (&target.access, &target.listen);
+                    (has_same_access(old, &subsystem), Some(old).filter(|_| !admits_same_hosts))
+                }
+                _ => (before == (None, None), None),
             };
             let views = Views { nqn, subsystem, iqn, target };
-            if may_wait { deferred.push_back(views) } else { first.insert(views) }
+            if let Some(partial) = restricted.and_then(|old| views.without_new_volumes(old)) {
+                first.insert(partial);
+                deferred.push_back(views);
+                withholds_volumes = true;
+            } else if may_wait {
+                deferred.push_back(views);
+            } else {
+                first.insert(views);
+            }
         }
         assert!(subsystems.is_empty() && targets.is_empty(), "all targets are named");
-        Self { next: Some(first), deferred }
+        Self { next: Some(first), deferred, withholds_volumes }
     }
 }
 
@@ -109,7 +141,8 @@ impl Iterator for Rollout {
 
     fn next(&mut self) -> Option<Configuration> {
         let (mut step, mut volumes) = (self.next.take()?, 0);
-        while volumes < STEP_VOLUMES
+        let volumes_max = if std::mem::take(&mut self.withholds_volumes) { 0 } else { STEP_VOLUMES };
+        while volumes < volumes_max
             && let Some(views) = self.deferred.pop_front()
         {
             volumes += views.subsystem.namespaces.len().max(1);
@@ -132,29 +165,31 @@ async fn exchange<T: Clone>(wanted: &mut TargetMap<T>, current: &TargetMap<T>) -
     taken
 }
 
-/// Returns true if at most the path states, the ports of other nodes and the project differ. The project of a
-/// subsystem that admits any host must not, because it decides whose keys apply.
+/// Returns true if at most the path states, the ports of other nodes and the project differ.
 fn has_same_access(before: &Subsystem, after: &Subsystem) -> bool {
     let Subsystem {
         serial,
         volatile_cache,
-        access,
-        listen,
         namespaces,
-        tls,
+        access: _,
+        listen: _,
+        tls: _,
+        project: _,
         ana_groups: _,
         remote_ports: _,
-        project,
     } = before;
     (serial, volatile_cache, namespaces) == (&after.serial, &after.volatile_cache, &after.namespaces)
-        && (access, listen, tls) == (&after.access, &after.listen, &after.tls)
-        && (*project == after.project || *access != nvmeof::Access::AnyHost)
+        && has_same_rules(before, after)
+}
+
+/// Returns true if both subsystems admit the same hosts. The project of a subsystem that admits any host decides whose keys apply.
+fn has_same_rules(before: &Subsystem, after: &Subsystem) -> bool {
+    (&before.access, &before.listen, &before.tls) == (&after.access, &after.listen, &after.tls)
+        && (before.project == after.project || before.access != nvmeof::Access::AnyHost)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use ashlar_env::Volume;
     use ashlar_env::units::{BlockSize, VolumeId};
     use ashlar_nvmeof::view::{AnaState, HostCredentials, Namespace, TlsPolicy};
@@ -240,6 +275,21 @@ mod tests {
         Arc::make_mut(&mut wanted.iscsi).targets.get_mut("001").unwrap().access =
             Access::AnyHost(Arc::new(known));
         assert_eq!(steps(configuration(2, AnaState::Optimized), &wanted).len(), 2);
+    }
+
+    #[test]
+    fn a_host_loses_its_access_before_its_target_gains_a_volume() {
+        let (mut current, mut wanted) =
+            (configuration(1, AnaState::Optimized), configuration(1, AnaState::Optimized));
+        Arc::make_mut(&mut current.nvmeof).subsystems.get_mut("000").unwrap().namespaces.clear();
+        let summary = |step: &Configuration| {
+            let subsystem = step.nvmeof.subsystems.get("000").unwrap();
+            (subsystem.access == nvmeof::Access::AnyHost, subsystem.namespaces.len())
+        };
+        assert!(steps(current.clone(), &wanted).iter().map(summary).eq([(true, 0), (true, 1)]));
+        Arc::make_mut(&mut wanted.nvmeof).subsystems.get_mut("000").unwrap().access =
+            nvmeof::Access::Hosts(BTreeSet::new());
+        assert!(steps(current, &wanted).iter().map(summary).eq([(true, 0), (false, 0), (false, 1)]));
     }
 
     #[test]
