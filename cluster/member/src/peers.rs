@@ -115,6 +115,8 @@ struct Peer<E> {
     /// Separate connections, so that a large reply does not delay heartbeats and leases.
     raft: Client<E>,
     calls: Client<E>,
+    /// A lost echo blocks its connection.
+    echoes: Client<E>,
     addresses: Vec<SocketAddr>,
     /// The process that this node listens to, and the time of its last message.
     process: Option<(Process, Instant)>,
@@ -258,6 +260,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
         Peer {
             raft: client(),
             calls: client(),
+            echoes: client(),
             addresses,
             process,
             is_probing: false,
@@ -431,6 +434,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
         {
             peer.raft.set_addresses(&addresses);
             peer.calls.set_addresses(&addresses);
+            peer.echoes.set_addresses(&addresses);
             peer.addresses.clone_from(&addresses);
         }
         addresses
@@ -446,12 +450,12 @@ impl<E: Env, M: Machine> Peers<E, M> {
         }
     }
 
-    /// Returns true if full-size packets pass to `node` and back. A lost one blocks its connection, so Raft's is not used.
+    /// Returns true if full-size packets pass to `node` and back.
     async fn echo(&self, node: NodeId) -> bool {
         let payload = &[Buf::from_heap(vec![0; ECHO_BYTES].into())];
         let deadline = self.driver.env().now().plus(ECHO_TIMEOUT);
         let outgoing = Outgoing { service: ECHO, args: &[], payload, deadline };
-        match self.with_peer(node, |peer| peer.calls.call(outgoing, ReplySpace::UpTo(ECHO_BYTES))) {
+        match self.with_peer(node, |peer| peer.echoes.call(outgoing, ReplySpace::UpTo(ECHO_BYTES))) {
             Some(call) => call.await.is_ok(),
             None => node == self.id,
         }

@@ -119,7 +119,8 @@ impl<'a, E: Env> LaneBatches<'a, E> {
     /// of the voters.
     ///
     /// Suppose that nodes A and B lose their large packets to C and D, and are about to resign. Small commits still pass, so
-    /// the owner A could move the log from A, B and C to A and B. C could then not open the group.
+    /// the owner A could move the log from A, B and C to A and B. C could then not open the group. The switch also proceeds once A has
+    /// decided against a resignation, as it does if all links lose their large packets.
     async fn await_permission(&self, report: &LaneReport) {
         let LaneReport { group: lane, lane: index, epoch, update: LaneUpdate::Commit { record } } = report
         else {
@@ -129,7 +130,8 @@ impl<'a, E: Env> LaneBatches<'a, E> {
             // The state refuses the commit of an earlier epoch.
             let is_current =
                 state.catalog().group_of_lane(*lane).is_some_and(|(_, group)| group.epoch == *epoch);
-            (!is_current || !state.placer().outdates_successors(*lane, *index, record)).then_some(())
+            let stays = self.replica.handle().fitness().has_no_successor;
+            (!is_current || stays || !state.placer().outdates_successors(*lane, *index, record)).then_some(())
         });
         or(harmless, self.replica.member().await_full_size_quorum()).await;
     }

@@ -57,6 +57,8 @@ pub struct Fitness {
     pub is_hung: bool,
     /// True while the node renews no lease, so that other nodes take over its groups.
     pub has_resigned: bool,
+    /// True if the node keeps its lease despite its problem, because the other nodes are no better placed.
+    pub has_no_successor: bool,
 }
 
 impl Fitness {

@@ -28,7 +28,8 @@ impl Placer<'_> {
                     .any(|store| self.share_domain(group, StoreKind::Replicas, store.node, node))
         };
         let is_working = |store: &&Store| self.store_works(group, store);
-        if let Some(spare) = layout.spares().filter(is_working).find(|store| is_usable(store.node)) {
+        let spares = layout.spares().filter(is_working).filter(|store| is_usable(store.node));
+        if let Some(spare) = spares.min_by_key(|store| store.misplaced.is_some()) {
             return Some(spare.node);
         }
         // The groups of a failed node must not all continue on the same other node.
@@ -44,8 +45,11 @@ impl Placer<'_> {
         let stored = self.lanes.record(lane, index);
         let runs = stored.and_then(|it| it.runs.last()).zip(record.switched_to(stored));
         let Some(((old, new), (_, group))) = runs.zip(self.catalog.group_of_lane(lane)) else { return false };
-        let left = old.replicas & !new.replicas & self.working_stores(group, StoreKind::Replicas);
+        // Stores that leave the log one after the other count together.
+        let outside = !new.replicas & self.working_stores(group, StoreKind::Replicas);
+        let left = (old.replicas | group.layout.copyset_masks().next().unwrap_or(0)) & outside;
         group.can_fail_over()
+            && old.replicas & outside != 0
             && (left.count_ones() >= group.policy.min_replicas.into()
                 || self.find_spare(group, left, 0).is_some())
     }

@@ -172,13 +172,12 @@ impl<P: Platform> Groups<P> {
             let is_due = silent_ticks >= standing.timeout_ticks()
                 || cut_ticks >= CUT_TIMEOUT_TICKS
                 || slow_ticks >= SLOW_TIMEOUT_TICKS;
+            let decides = is_blocked || (is_due && cooldown == 0);
             if standing.has_resigned {
                 let has_lease = state.membership().incarnation_of(state.local_node()).is_some();
                 let is_needed = || is_needed(&state, &live_peers(&state));
                 standing.wait(problem.is_some() || (are_links_slow && !is_needed()), has_lease, is_needed);
-            } else if (is_blocked || (is_due && cooldown == 0))
-                && self.are_others_better_placed(&mut cooldown, may_be_links).await
-            {
+            } else if decides && self.are_others_better_placed(&mut cooldown, may_be_links).await {
                 let cause =
                     problem.as_ref().map_or("Its stalled groups cannot be handed over.", |it| &it.cause);
                 // Without a lease, nothing points to a fault of this node: the others may have been stopped.
@@ -190,7 +189,9 @@ impl<P: Platform> Groups<P> {
             } else {
                 standing.serve();
             }
-            control.set_fitness(Fitness { problem, is_hung, has_resigned: standing.has_resigned });
+            // A node that is due to resign has just decided, or does so again within a second.
+            let (has_resigned, has_no_successor) = (standing.has_resigned, is_due && !standing.has_resigned);
+            control.set_fitness(Fitness { problem, is_hung, has_resigned, has_no_successor });
         }
     }
 

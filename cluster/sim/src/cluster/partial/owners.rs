@@ -508,6 +508,37 @@ pub fn halves_drop_large_packets(test: &str, seed: u64, weaker_replicas: usize) 
     })
 }
 
+/// Drops the large packets on all links between 3 nodes, as a switch with a wrong MTU does. No node is better placed than the
+/// owner of a group with 2 replicas, which must continue alone. Measures the time until a write through that owner succeeds.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn all_links_drop_large_packets(test: &str, seed: u64) -> Measured {
+    let adjust = |_: &mut [NodePlan], group: &mut GroupPlan| (group.replicas, group.min_replicas) = (2, 1);
+    run_adjusted(test, seed, 3, Planted::default(), adjust, async move |script| {
+        let (bed, owner) = (&script.bed, script.owner());
+        script.fill(&owner, 10).await;
+        let (disruption, began) = (bed.disrupt(), bed.now());
+        script.volume.tolerance.set(Tolerance { path_errors: true, resent_writes: true, stale_reads: false });
+        for (from, to) in
+            bed.machines.iter().flat_map(|from| bed.machines.iter().map(move |to| (from.id, to.id)))
+        {
+            // The entries of the control state pass. A cluster that loses those too has no quorum, and stops in any case.
+            if from != to {
+                bed.control.set_link_fault(from, to, Some(LinkFault::DropsAbove { bytes: 4000 }));
+            }
+        }
+        let is_resumed = within(&bed.env, RESUMPTION_MAX, script.write_eventually(&owner)).await.is_some();
+        script.ensure("liveness", is_resumed, "writes do not resume").await;
+        let took = bed.now().since(began);
+        bed.control.heal_network();
+        bed.await_health().await;
+        drop(disruption);
+        script.audit().await;
+        took
+    })
+}
+
 /// Drops the large packets of the Raft leader, whose heartbeats still arrive. Another node must take its office, and no
 /// healthy node may lose its lease. Measures the time until a command succeeds.
 ///

@@ -101,6 +101,13 @@ fn the_half_with_two_of_three_replicas_resigns_if_the_other_has_a_spare() {
 }
 
 #[test]
+fn an_owner_continues_alone_if_all_links_lose_large_packets() {
+    assert_within(RESUMPTION_MAX, 2, |seed| {
+        owners::all_links_drop_large_packets("an_owner_continues_alone", seed)
+    });
+}
+
+#[test]
 fn a_leader_without_large_packets_loses_its_office() {
     assert_within(RESUMPTION_MAX, 2, |seed| {
         owners::leader_drops_large_packets("a_leader_without_large_packets", seed)
