@@ -10,7 +10,7 @@
 //! and then the node's result or the reason for its silence. The voter thus passes the results on without decoding them.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_lite::FutureExt;
@@ -31,6 +31,9 @@ use ashlar_api::Phase;
 use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{ApiError, ApiErrorKind, NODES_MAX, NodeId, Reason};
+
+/// Maximum size of a request that a voter passes on. A node sends a larger one by itself.
+const RELAYED_BYTES_MAX: usize = 64 << 10;
 
 /// Timeout for a data plane's report, after which a response is built without it.
 const LIVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -133,6 +136,15 @@ impl Call {
 #[doc(hidden)]
 pub fn decode_peer_message(bytes: &[u8]) {
     let _ = (Call::decode(bytes), decode_reply(bytes), decode_relayed(bytes));
+}
+
+/// Returns true if a voter passes `request` on to `nodes`. It makes a copy for each node, so the request must be small.
+fn may_relay(nodes: &[NodeId], request: &Request) -> bool {
+    let is_small = || serde_json::to_vec(request).is_ok_and(|bytes| bytes.len() <= RELAYED_BYTES_MAX);
+    nodes.len() <= NODES_MAX
+        && nodes.iter().collect::<BTreeSet<_>>().len() == nodes.len()
+        && matches!(request, Request::Reconcile | Request::Live(_))
+        && is_small()
 }
 
 /// The encoded result of a node, or the reason why that node has not replied.
@@ -250,7 +262,7 @@ impl<'a, E: Env> Peers<'a, E> {
         nodes: &[NodeId],
         request: &Request,
     ) -> Option<Vec<Result<Response, Reason>>> {
-        nodes.first()?;
+        nodes.first().filter(|_| may_relay(nodes, request))?;
         let member = self.replica.member();
         let voters: Vec<_> = member.members().voters().filter(|voter| member.is_reachable(*voter)).collect();
         // Each connection carries only a few calls at a time, so the voters share the work.
@@ -323,7 +335,7 @@ impl<'a, E: Env> Peers<'a, E> {
                 };
                 Some(PagedReply { caller, bytes, offset: 0 })
             }
-            Ok(Call::Relay { nodes, .. }) if nodes.len() > NODES_MAX => None,
+            Ok(Call::Relay { nodes, request, .. }) if !may_relay(&nodes, &request) => None,
             Ok(Call::Relay { nodes, applied, request }) => {
                 let call = || Call::Request { applied, request: request.clone() };
                 let replies = join(nodes.into_iter().map(|node| self.call(node, call(), request.timeout())));
@@ -513,6 +525,13 @@ impl<'a, E: Env> Peers<'a, E> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_voter_relays_only_some_requests_and_only_once_to_each_node() {
+        let [one, other] = [NodeId(1), NodeId(2)];
+        assert!(may_relay(&[one, other], &Request::Reconcile));
+        assert!(!may_relay(&[one, other, one], &Request::Reconcile) && !may_relay(&[one], &Request::IsFit));
+    }
 
     #[test]
     fn relayed_replies_keep_their_order_and_a_truncation_is_noticed() {
