@@ -34,12 +34,12 @@ pub fn plan_salvage(
         .or_else(|| live.storage.unavailable.get(&group.id).map(ToString::to_string));
     let cause = cause.ok_or_else(|| refused("it is not known to be offline, so nothing was changed"))?;
     let mut effects = match state.divergence(group).map(|cut| (cut, state.membership().node_name(cut.node))) {
-        Some((cut, other)) if keep == Some(cut.node) && cut.can_be_returned_to() => {
+        Some((cut, other)) if keep == Some(cut.node) && state.can_return_to(group, cut) => {
             vec![format!(
                 "The group returns to the data on node {other}. All writes since that node left it are lost."
             )]
         }
-        Some((cut, other)) if !cut.can_be_returned_to() => {
+        Some((cut, other)) if !state.can_return_to(group, cut) => {
             vec![format!(
                 "The acknowledged writes that only the returned or moved disk in node {other} has are lost."
             )]

@@ -431,14 +431,28 @@ impl State {
     }
 
     /// Returns true if the local node must delete no chunk of `lane` by itself, even if it has left the group, because of a cut.
+    /// A cut in any lane of the group counts, because a salvage that returns to the history of a node does so in all lanes.
     pub fn retains_local_history(&self, lane: GroupId) -> bool {
-        self.local_cuts(lane).any(|cut| cut.has_diverged || cut.examined.is_none())
+        let retains = |lane| self.local_cuts(lane).any(|cut| cut.has_diverged || cut.examined.is_none());
+        match self.catalog.group_of_lane(lane) {
+            Some((_, group)) => group.lanes().any(retains),
+            None => retains(lane),
+        }
     }
 
     /// Returns a cut beyond which a node has proven acknowledged writes of `group`.
     pub fn divergence(&self, group: &Group) -> Option<&LaneCut> {
         let cuts = group.lanes().flat_map(|lane| self.lanes.cuts_of(lane));
-        cuts.filter(|cut| cut.has_diverged).min_by_key(|cut| !cut.can_be_returned_to())
+        cuts.filter(|cut| cut.has_diverged).min_by_key(|cut| !self.can_return_to(group, cut))
+    }
+
+    /// Returns true if a salvage of `group` can return to the history on the node of `cut`. That node must have that history in
+    /// all lanes, so none of its cuts may have become overdue.
+    pub fn can_return_to(&self, group: &Group, cut: &LaneCut) -> bool {
+        let has_lost_history = |other: &LaneCut| {
+            (other.node, other.store) == (cut.node, cut.store) && !other.is_mixed && other.examined.is_some()
+        };
+        !cut.is_mixed && !group.lanes().flat_map(|lane| self.lanes.cuts_of(lane)).any(has_lost_history)
     }
 
     /// Explains to the operator why `group` is not served, if it has diverged.
@@ -484,7 +498,7 @@ impl State {
                 Vec::new()
             }
             (None, Some(_)) => return Err(conflict("its replicas have not diverged").hint("omit --keep")),
-            (Some(cut), Some(node)) if node == cut.node && cut.can_be_returned_to() => {
+            (Some(cut), Some(node)) if node == cut.node && self.can_return_to(&group, &cut) => {
                 self.return_to(name, &cut)?
             }
             (Some(cut), Some(node))

@@ -71,7 +71,7 @@ pub(super) fn decision_finding(state: &State, live: &Live, name: &Name, group: &
             finding = finding.impact(format!(
                 "These writes cannot be kept while their disk is in node {other}, which also has data of the current history."
             ));
-        } else if !cut.can_be_returned_to() {
+        } else if !state.can_return_to(group, cut) {
             finding = finding.impact(format!(
                 "These writes cannot be kept, because their disk was missing from node {other} for longer than repair.grace."
             ));

@@ -73,7 +73,11 @@ pub(super) async fn check_cuts<P: Platform>(
             }
             let is_in_service =
                 state.membership().nodes().get(&node).is_some_and(|it| it.maintenance_until_ms.is_none());
-            let since = earlier.get(&key).copied().filter(|_| is_in_service).unwrap_or(env.now());
+            // The operator of a group that has diverged may yet choose the history of this node.
+            let group = state.catalog().group_of_lane(lane);
+            let may_expire =
+                is_in_service && group.is_some_and(|(_, group)| state.divergence(group).is_none());
+            let since = earlier.get(&key).copied().filter(|_| may_expire).unwrap_or(env.now());
             let (control, is_overdue) =
                 (control.clone(), grace.is_some_and(|it| env.now().since(since) >= it));
             let check = async move |engine: &dyn DynEngine| {

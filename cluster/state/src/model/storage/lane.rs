@@ -78,11 +78,6 @@ pub struct LaneCut {
 impl LaneCut {
     /// Maximum number of chunks in [`Self::examined`]. Further ones take their places once they have been deleted.
     pub const EXAMINED_MAX: usize = 16;
-
-    /// Returns true if a salvage can return to the history of the node.
-    pub fn can_be_returned_to(&self) -> bool {
-        !self.is_mixed && self.examined.is_none()
-    }
 }
 
 /// A log chunk in the store of a [`LaneCut`] that has no proof of a rollback.

@@ -456,6 +456,29 @@ fn overdue_cut_releases_the_history_but_still_stops_the_group() {
 }
 
 #[test]
+fn the_history_of_a_node_is_retained_and_chosen_in_all_lanes_or_in_none() {
+    let mut state = storage_cluster_of(3);
+    let new = NewVolume { lanes: Some(2), size_bytes: Some(1 << 30), ..volume_in_domain("db", "node") };
+    perform(&mut state, N1, Action::CreateVolume(new));
+    let lanes: Vec<_> = db(&state).lanes().collect();
+    let update = |state: &mut State, group, update| {
+        perform(state, N1, Action::Report(NodeReport::UpdateLane { group, lane: 0, update }));
+    };
+    lanes.iter().for_each(|lane| update(&mut state, *lane, cut(5, 0b010, 0)));
+    step(&mut state, N1, RecoveryAction::ReportDivergence { lane: lanes[1], node: N2, epoch: 5 }).unwrap();
+    let overdue = LaneUpdate::CutOverdue { node: N2, epoch: 5, examined: Vec::new() };
+    let complete = LaneUpdate::CutRead { node: N2, epoch: 5, is_complete: true };
+    for (change, can_return) in [(complete, true), (overdue, false)] {
+        let mut state = state.clone();
+        update(&mut state, lanes[0], change);
+        state.set_local_node(N2);
+        assert!(state.retains_local_history(lanes[0]));
+        let salvage = RecoveryAction::Salvage { group: name("db"), keep: Some(N2), replicas: 0b111 };
+        assert_eq!(step(&mut state, N1, salvage).is_ok(), can_return);
+    }
+}
+
+#[test]
 fn cut_follows_a_moved_disk() {
     const N4: NodeId = NodeId(4);
     let mut before = storage_cluster_of(4);
