@@ -112,7 +112,7 @@ impl Devices {
     /// Checks that `node` matches the selector of `filter`, and has an active device of its class.
     pub(crate) fn check_suits(&self, node: &Node, filter: DeviceFilter<'_>) -> Result<(), Reason> {
         let (name, class) = (&node.name, filter.class);
-        if let Some(selector) = filter.nodes.filter(|selector| !selector.matches(node)) {
+        if let Some(selector) = filter.nodes.filter(|selector| !selector.matches(&node.profile.labels)) {
             let cause = format!("node {name} does not match the node selector {selector}");
             return Err(Reason::new(ApiErrorKind::Conflict, cause)
                 .hint("choose another node, or set its labels with `ashlar node set`"));
@@ -489,4 +489,12 @@ fn check_device(path: &str, size_bytes: u64) -> Result<(), Reason> {
         return Err(Reason::new(ApiErrorKind::Invalid, cause));
     }
     Ok(())
+}
+
+impl<V: crate::map::Value> Map<(NodeId, DeviceClass), V> {
+    /// Returns the entries of `node`, ordered by class.
+    pub(crate) fn of_node(&self, node: NodeId) -> impl Iterator<Item = (DeviceClass, &V)> {
+        let following = self.range((node, DeviceClass::LOWEST)..);
+        following.take_while(move |((own, _), _)| *own == node).map(|((_, class), value)| (*class, value))
+    }
 }

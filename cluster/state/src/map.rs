@@ -388,14 +388,6 @@ impl Numbers {
     }
 }
 
-impl<V: Value> Map<(crate::NodeId, crate::DeviceClass), V> {
-    /// Returns the entries of `node`, ordered by class.
-    pub(crate) fn of_node(&self, node: crate::NodeId) -> impl Iterator<Item = (crate::DeviceClass, &V)> {
-        let following = self.range((node, crate::DeviceClass::LOWEST)..);
-        following.take_while(move |((own, _), _)| *own == node).map(|((_, class), value)| (*class, value))
-    }
-}
-
 /// Adds `part` to the `total` of an index if its record is `present`, and otherwise subtracts it.
 pub(crate) fn count<T: AddAssign + SubAssign>(total: &mut T, part: T, present: bool) {
     if present { *total += part } else { *total -= part }

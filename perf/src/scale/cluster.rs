@@ -62,7 +62,8 @@ impl Cluster {
                         json!({"rack": format!("r{}", node % racks)});
                 }
                 snapshot["devices"][&id] = json!({
-                    "id": id, "node": node, "path": "/d", "size_bytes": size_bytes, "added_ms": 0, "state": "active"
+                    "id": id, "node": node, "path": "/d", "size_bytes": size_bytes, "added_ms": 0, "state": "active",
+                    "class": "ssd"
                 });
             }
         }

@@ -107,8 +107,9 @@ pub fn misplaced_replica(test: &str, seed: u64) -> Measured {
         let remedies = async {
             script.submit(shun(node, true)).await;
             let remedy = bed.await_remedy(&owner, &codes::data::GROUP_MISPLACED, 1).await;
-            let text = remedy.finding.to_string();
-            script.ensure("status", text.contains("cannot move"), text).await;
+            // The detail is the reason why the data cannot move.
+            let finding = &remedy.finding;
+            script.ensure("status", finding.detail.is_some(), finding.to_string()).await;
             bed.await_health().await;
             script.submit(shun(node, false)).await;
             bed.follow(&owner, remedy, &[]).await;

@@ -6,8 +6,8 @@ use crate::model::event::Outcome;
 use crate::model::security::data_key::adjective;
 use crate::model::storage::dedup::redundancy;
 use crate::{
-    Action, ApiErrorKind, BLOCK_STORE_BYTES, Compression, DedupRole, Event, FailureDomain, Group, Name,
-    NewVolume, NodeId, Policy, Reason, Volume, VolumeId, VolumeName,
+    Action, ApiErrorKind, BLOCK_STORE_BYTES, Compression, DedupRole, DeviceFilter, Event, FailureDomain,
+    Group, Name, NewVolume, NodeId, Policy, Reason, Volume, VolumeId, VolumeName,
 };
 
 /// Longest name of a dedup domain, in characters. The name of its store is derived from it.
@@ -65,7 +65,7 @@ impl Catalog {
         lists_all_groups: bool,
         mut new_id: impl FnMut() -> VolumeId,
     ) -> Vec<(Action, Option<NodeId>)> {
-        let change = |domain: &Name| {
+        let mut change = |domain: &Name| {
             let participants = || self.dedup_participants(domain).map(|(_, group)| group);
             let strength = |group: &&Group| {
                 (
@@ -97,13 +97,21 @@ impl Catalog {
                     Some((action, None))
                 }
                 (Some((name, store)), Some(model)) => {
-                    let stronger = strengthen(name, store, model, participants());
-                    Some((stronger.or_else(|| follow_devices(name, store, participants()))?, None))
+                    Some((strengthen(name, store, model, participants())?, None))
                 }
                 _ => None,
             }
         };
-        self.dedup_domains().into_iter().filter_map(change).collect()
+        // More replicas may need the new devices first, so neither change waits for the other.
+        let change_of_devices = |domain: &Name| {
+            let (name, store) = self.block_store(domain)?;
+            Some((
+                follow_devices(name, store, self.dedup_participants(domain).map(|(_, group)| group))?,
+                None,
+            ))
+        };
+        let domains = self.dedup_domains().into_iter();
+        domains.flat_map(|domain| [change(domain), change_of_devices(domain)]).flatten().collect()
     }
 
     /// Returns the request for a block store that is as redundant as `model`.
@@ -172,6 +180,15 @@ impl Catalog {
         .hint("choose another domain"))
     }
 
+    /// Checks that a group with `filter` can be part of the dedup `domain`. Its blocks must not end up on devices that it excludes.
+    pub(crate) fn check_domain_devices(&self, domain: &Name, filter: DeviceFilter<'_>) -> Result<(), Reason> {
+        let other = self.index.dedup_participants.get(domain).next().map(|name| self.groups[name].filter());
+        let Some(other) = other.filter(|other| *other != filter) else { return Ok(()) };
+        let cause = format!("dedup domain {domain} is for {other}, but the group is for {filter}");
+        Err(Reason::new(ApiErrorKind::Conflict, cause)
+            .hint("choose another domain, or the same class and node selector"))
+    }
+
     /// Gives the group of a new volume the role that [`Self::check_dedup_role`] has accepted.
     pub(super) fn assume_dedup_role(&mut self, new: &NewVolume) {
         let name = new.name.group();
@@ -190,6 +207,7 @@ impl Catalog {
             None => self.require_log_volume(name)?,
         }
         self.check_domain_encryption(domain, self.groups[name].is_encrypted())?;
+        self.check_domain_devices(domain, self.groups[name].filter())?;
         self.reindex_group(name, |group| group.dedup = Some(role));
         Ok(vec![Event::DedupDomainJoined { group: name.clone() }])
     }

@@ -73,6 +73,12 @@ impl State {
             if is_last {
                 after = self.placer().with_heirs(&after, from).unwrap_or(after);
             }
+            // A store whose class has no device left on its node must stay writable until the planner has replaced it.
+            let successor = |node: NodeId, used: DeviceClass| {
+                let other = self.devices.active(node).next().filter(|_| node == from || node == to)?;
+                used.includes(device.class).then_some(other.class)
+            };
+            self.placer().mark_stores(&mut after, successor);
             events.extend(self.commit_placement(&name, after, false)?);
         }
         self.check().map_err(|cause| conflict(format!("this node cannot hold its data: {cause}")))?;

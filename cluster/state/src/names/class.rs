@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::object::{NameError, parsed_text, quoted};
-use crate::{Node, Selector};
+use crate::{Name, Selector};
 
 /// Maximum length of the name of a class.
 pub const CLASS_CHARS_MAX: usize = 24;
@@ -159,9 +159,8 @@ impl NodeSelector {
         Selector::parse(text).map(|selector| Self(Arc::new(selector)))
     }
 
-    /// Returns true if the labels of `node` meet all conditions.
-    pub fn matches(&self, node: &Node) -> bool {
-        let labels = &node.profile.labels;
+    /// Returns true if the `labels` of a node meet all conditions.
+    pub fn matches(&self, labels: &BTreeMap<Name, String>) -> bool {
         self.0.matches_with(|key| {
             labels.iter().find(|(own, _)| own.as_str() == key).map(|(_, value)| value.as_str())
         })
@@ -202,9 +201,9 @@ impl DeviceFilter<'_> {
         Self { class, nodes: None }
     }
 
-    /// Returns true if `node` matches the selector.
-    pub fn admits(&self, node: &Node) -> bool {
-        self.nodes.is_none_or(|selector| selector.matches(node))
+    /// Returns true if a node with `labels` matches the selector.
+    pub fn admits(&self, labels: &BTreeMap<Name, String>) -> bool {
+        self.nodes.is_none_or(|selector| selector.matches(labels))
     }
 }
 

@@ -6,8 +6,8 @@ use super::Placer;
 use crate::error::conflict;
 use crate::model::layout::usage::saturate;
 use crate::{
-    DeviceClass, DeviceFilter, ErrorCode, FailureDomain, Group, Name, NewVolume, Node, NodeId, NodeLoad,
-    NodeSelector, REPLICAS_DEFAULT, Reason, Store, StoreKind,
+    DedupRole, DeviceClass, DeviceFilter, ErrorCode, FailureDomain, Group, Name, NewVolume, Node, NodeId,
+    NodeLoad, NodeSelector, REPLICAS_DEFAULT, Reason, Store, StoreKind,
 };
 
 impl<'a> Placer<'a> {
@@ -63,7 +63,7 @@ impl<'a> Placer<'a> {
     /// Returns true if `node` matches the selector of `filter`, and has an active device of its class.
     pub fn suits(&self, node: NodeId, filter: DeviceFilter<'_>) -> bool {
         self.devices.active_count(node, filter.class) > 0
-            && self.membership.nodes().get(&node).is_some_and(|record| filter.admits(record))
+            && self.membership.nodes().get(&node).is_some_and(|record| filter.admits(&record.profile.labels))
     }
 
     /// Returns the members that [suit](Self::suits) `filter`.
@@ -136,10 +136,23 @@ impl<'a> Placer<'a> {
         let default = if domain.is_device() { 1 } else { REPLICAS_DEFAULT };
         let needed = new.erasure_code.map(|code| code.shards()).or(new.replicas).unwrap_or(default);
         let nodes = new.node_selector.as_ref();
+        let of_dedup_domain =
+            || Some(self.catalog.dedup_participants(new.dedup.as_ref()?.domain()).next()?.1.class);
         DeviceFilter {
-            class: new.class.unwrap_or_else(|| self.best_class(nodes, domain, owner, needed)),
+            class: new
+                .class
+                .or_else(of_dedup_domain)
+                .unwrap_or_else(|| self.best_class(nodes, domain, owner, needed)),
             nodes,
         }
+    }
+
+    /// Checks that the group which `new` creates may have `filter`.
+    pub(super) fn check_new_filter(&self, new: &NewVolume, filter: DeviceFilter<'_>) -> Result<(), Reason> {
+        if let Some(DedupRole::Participant(domain)) = &new.dedup {
+            self.catalog.check_domain_devices(domain, filter)?;
+        }
+        self.check_filter(filter)
     }
 
     /// Checks that some node suits `filter`. A cluster without any device passes, because other rules have the better error.
@@ -272,7 +285,11 @@ impl<'a> Placer<'a> {
         let needed = group.failure_domain.stores_per_node(group.policy.width());
         let mark = |store: &Store| {
             let has_devices = |class: &DeviceClass| self.devices.active_count(store.node, *class) >= needed;
-            let matches = self.membership.nodes().get(&store.node).is_none_or(|it| group.filter().admits(it));
+            let matches = self
+                .membership
+                .nodes()
+                .get(&store.node)
+                .is_none_or(|it| group.filter().admits(&it.profile.labels));
             let former = group.class_on(store.node);
             let class = match successor(store.node, former).filter(|_| !has_devices(&former)) {
                 _ if matches && has_devices(&group.class) => group.class,

@@ -54,7 +54,10 @@ impl Placer<'_> {
         let needed_bytes = part_bytes.saturating_mul(policy.width().into());
         let available_bytes = match (domain.is_device(), space.single_node) {
             (true, Some((load, own_bytes))) => {
-                let own = [(group.class_on(group.owner), own_bytes.into())];
+                // The load includes the reservations.
+                let reserved_bytes =
+                    self.catalog.thick_bytes(group).saturating_mul(group.policy.replicas.into());
+                let own = [(group.class_on(group.owner), own_bytes.max(reserved_bytes).into())];
                 Some(room_bytes(load, saturate(self.share_of(group.owner, filter.class, own.into_iter()))))
             }
             (true, None) => Some(self.room_on(group, group.owner, filter.class)),

@@ -88,8 +88,19 @@ impl Placer<'_> {
     }
 
     /// Returns the number of further stores that each copyset of one `kind` can lose, or `None` if one has lost too many already.
+    /// The result is `u8::MAX` for the shards of a group that has none.
     pub(crate) fn redundancy_left(&self, group: &Group, kind: StoreKind) -> Option<u8> {
-        self.complete_count(group, kind).checked_sub(group.stores_needed_for_reads(kind))
+        let left = match group.copyset_size(kind) {
+            0 => u8::MAX,
+            _ => self.complete_count(group, kind).checked_sub(group.stores_needed_for_reads(kind))?,
+        };
+        let Some(parity) = group.usage.outdated_parity.filter(|_| kind == StoreKind::Shards) else {
+            return Some(left);
+        };
+        // The stripes of an earlier code may be on any of the stores, and the stores that have joined since are no help to them.
+        let lost = group.shard_layout.mask_of(|store| !self.store_works(group, store))
+            | group.usage.incomplete_shards;
+        Some(parity.checked_sub(lost.count_ones() as u8)?.min(left))
     }
 
     /// Returns the bit mask of the stores that are being rebuilt, so that an owner on their node would read remotely.

@@ -20,8 +20,8 @@ pub const REPLICAS_DEFAULT: u8 = 3;
 const BYTES_PER_LANE: u64 = 256 << 30;
 
 /// The order of the candidates for a new store: the stores in the node's domain, whether it is down, whether it is
-/// avoided, its [`novelty`], its provisioned share, its number of groups, and its id.
-type Rank = (usize, bool, bool, usize, u128, usize, NodeId);
+/// avoided, its [`novelty`], the places that it has just been given, its provisioned share, its number of groups, and its id.
+type Rank = (usize, bool, bool, usize, usize, u128, usize, NodeId);
 
 /// Returns 0 if `node` has a store of `kind` already, and may thus have data. For shards, the nodes with replicas come next,
 /// because they gain space by encoding.
@@ -51,7 +51,7 @@ impl Placer<'_> {
         let replicas = requested_replicas(new.replicas, new.erasure_code, &failure_domain)?.unwrap_or(1);
         let policy = policy_of(new, &failure_domain, replicas, self.devices)?;
         let filter = self.filter_for(new, &failure_domain, Some(node));
-        self.check_filter(filter)?;
+        self.check_new_filter(new, filter)?;
         self.check_class_devices(node, filter, policy.width())?;
         Ok(Plan {
             failure_domain,
@@ -117,7 +117,7 @@ impl Placer<'_> {
             return self.plan_on_devices(new, node).map(Some);
         }
         let (erasure_code, filter) = (new.erasure_code, self.filter_for(new, &failure_domain, None));
-        self.check_filter(filter)?;
+        self.check_new_filter(new, filter)?;
         erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, &failure_domain, filter))?;
         let replicas =
             requested_replicas(new.replicas, erasure_code, &failure_domain)?.unwrap_or_else(|| {
@@ -198,7 +198,7 @@ impl Placer<'_> {
             ..self.catalog.new_group(self.tombstones, proposer, new, policy)
         };
         let mut shard_nodes = Vec::new();
-        self.complete_copyset(&mut shard_nodes, &group, StoreKind::Shards, is_up)?;
+        self.complete_copyset(&mut shard_nodes, &mut BTreeMap::new(), &group, StoreKind::Shards, is_up)?;
         let Group { failure_domain, class, .. } = group;
         Ok(Some(Plan { failure_domain, class, policy, replica_nodes, shard_nodes, is_lazy: false }))
     }
@@ -275,16 +275,20 @@ impl Placer<'_> {
         Err(self.explain(filter, shortage.hint(format!("{hint}, or choose a code with fewer shards"))))
     }
 
-    /// Extends the `nodes` of a copyset of `group` to the size that its policy demands.
+    /// Extends the `nodes` of a copyset of `group` to the size that its policy demands. `given` counts the places that the same
+    /// change has given to each node, so that one node does not join all copysets.
     pub(super) fn complete_copyset(
         &self,
         nodes: &mut Vec<NodeId>,
+        given: &mut BTreeMap<NodeId, usize>,
         group: &Group,
         kind: StoreKind,
         is_up: impl Fn(NodeId) -> bool,
     ) -> Result<(), Reason> {
         let (domain, filter) = (&group.failure_domain, group.filter());
-        let added = self.add_nodes(nodes, kind, group.copyset_size(kind), domain, filter, Some(group), is_up);
+        let (size, kept) = (group.copyset_size(kind), nodes.len());
+        let added = self.add_nodes(nodes, kind, size, domain, filter, Some((group, given)), is_up);
+        nodes[kept..].iter().for_each(|node| *given.entry(*node).or_default() += 1);
         match (added, group.policy.erasure_code) {
             (Err(reason), Some(code)) => self.check_domain_count(code, domain, filter).and(Err(reason)),
             (added, _) => added,
@@ -293,7 +297,8 @@ impl Placer<'_> {
 
     /// Extends the `nodes` of a copyset to `size` nodes that suit `filter`, evenly over the failure domains. Prefers nodes that
     /// are up, then those that are not avoided, then those that have a store of the group, then the lowest provisioned share of
-    /// the capacity, then the fewest groups. `group` is the group if it exists.
+    /// the capacity, then the fewest groups. `existing` has the group if it exists, and the places that each node has just been
+    /// given.
     fn add_nodes(
         &self,
         nodes: &mut Vec<NodeId>,
@@ -301,12 +306,13 @@ impl Placer<'_> {
         size: u8,
         domain: &FailureDomain,
         filter: DeviceFilter<'_>,
-        group: Option<&Group>,
+        existing: Option<(&Group, &BTreeMap<NodeId, usize>)>,
         is_up: impl Fn(NodeId) -> bool,
     ) -> Result<(), Reason> {
         if nodes.len() >= usize::from(size) {
             return Ok(());
         }
+        let (group, given) = existing.unzip();
         let (class, pending_bytes) = (filter.class, self.pending_bytes(filter.class));
         // With several classes, the share of one class does not follow the ranking.
         let is_ranked = self.devices.classes().len() == 1;
@@ -318,7 +324,7 @@ impl Placer<'_> {
             let (mut best, mut deleting): (Option<Rank>, Option<Reason>) = (None, None);
             for &(share, groups, node) in self.catalog.ranked_nodes() {
                 // Pending volumes only lower the rank of a node, so no later one can be better.
-                if is_ranked && best.is_some_and(|best| best < (0, false, false, 0, share, groups, node)) {
+                if is_ranked && best.is_some_and(|best| best < (0, false, false, 0, 0, share, groups, node)) {
                     break;
                 }
                 let own =
@@ -340,8 +346,17 @@ impl Placer<'_> {
                     + pending_bytes.get(&node).unwrap_or(&0);
                 let share = (bytes << 32) / self.devices.class_bytes(node, class);
                 let novelty = group.map_or(0, |group| novelty(group, kind, node));
-                let rank =
-                    (sharing, !is_up(node), self.is_avoided(node, class), novelty, share, groups, node);
+                let places = given.and_then(|given| given.get(&node)).copied().unwrap_or(0);
+                let rank = (
+                    sharing,
+                    !is_up(node),
+                    self.is_avoided(node, class),
+                    novelty,
+                    places,
+                    share,
+                    groups,
+                    node,
+                );
                 best = Some(best.map_or(rank, |best| rank.min(best)));
             }
             match (best, deleting) {

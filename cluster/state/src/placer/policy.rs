@@ -1,5 +1,7 @@
 //! Changes of a group's policy, and the copysets that follow from them.
 
+use std::collections::BTreeMap;
+
 use super::Placer;
 use super::stores::too_many_stores;
 use crate::error::unavailable;
@@ -56,6 +58,10 @@ impl Placer<'_> {
             after.usage.converting_from.get_or_insert(before.replicas);
         }
         after.usage.converting_from = after.usage.converting_from.map(|count| count.min(replicas));
+        if let Some(former) = before.erasure_code.filter(|code| Some(*code) != erasure_code) {
+            after.usage.outdated_parity =
+                Some(group.usage.outdated_parity.unwrap_or(u8::MAX).min(former.parity()));
+        }
         if replicas > before.replicas && self.lacks_minimum(group) {
             let cause = format!("fewer than {} of its replica nodes are up", before.min_replicas);
             return Err(unavailable(cause)
@@ -139,6 +145,7 @@ impl Placer<'_> {
     fn assign_copysets(&self, group: &Group, kind: StoreKind, after: &mut Group) -> Result<(), Reason> {
         let (old, is_replicas, mut copysets) =
             (group.layout_of(kind), kind == StoreKind::Replicas, Vec::new());
+        let mut given = BTreeMap::new();
         for position in 0..old.copysets.len().max(1) {
             let mut copyset = match copysets.first() {
                 // Further copysets on the devices of one node would gain nothing.
@@ -147,7 +154,7 @@ impl Placer<'_> {
             };
             let mut nodes: Vec<_> =
                 after.layout_of(kind).stores_in(store_mask(copyset.clone())).map(|it| it.node).collect();
-            self.complete_copyset(&mut nodes, after, kind, |node| {
+            self.complete_copyset(&mut nodes, &mut given, after, kind, |node| {
                 self.membership.incarnation_of(node).is_some()
             })?;
             for node in nodes.split_off(copyset.len()) {

@@ -1,5 +1,7 @@
 //! Changes of the owner and of the stores of a group.
 
+use std::collections::BTreeMap;
+
 use super::Placer;
 use crate::error::{conflict, unavailable};
 use crate::{
@@ -349,11 +351,11 @@ impl Placer<'_> {
         if kind == StoreKind::Replicas && self.lacks_minimum(group) {
             return None;
         }
-        let (before, mut after) = (group.layout_of(kind), group.revised());
+        let (before, mut after, mut given) = (group.layout_of(kind), group.revised(), BTreeMap::new());
         for position in 0..before.copysets.len() {
             let Some(store) = before.copyset(position).find(|store| store.node == lost) else { continue };
             let mut nodes: Vec<_> = before.copyset_nodes(position).filter(|node| *node != lost).collect();
-            let found = self.complete_copyset(&mut nodes, group, kind, is_up);
+            let found = self.complete_copyset(&mut nodes, &mut given, group, kind, is_up);
             let node = nodes.pop().filter(|node| found.is_ok() && is_up(*node));
             if let Some(to) = node.and_then(|node| after.layout_mut(kind).find_or_add_store(node, &[])) {
                 after.substitute(kind, position, store.number, to);

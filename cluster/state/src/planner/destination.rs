@@ -191,7 +191,7 @@ impl<'a> Pass<'a> {
                 .is_some_and(|own: &String| !domains.taken.contains(&own.as_str()))
         };
         domains.label.is_none_or(is_free)
-            && domains.selector.is_none_or(|selector| selector.matches(record()))
+            && domains.selector.is_none_or(|selector| selector.matches(&record().profile.labels))
     }
 
     fn domains(&self, request: Request<'_>) -> Domains<'a> {

@@ -160,14 +160,13 @@ impl State {
     }
 
     fn risk_of_loss(&self, name: &Name, group: &Group) -> Option<(Name, Risk)> {
-        let spare =
-            group.policy.erasure_code.map(|_| self.placer().redundancy_left(group, StoreKind::Shards));
+        let spare = self.placer().redundancy_left(group, StoreKind::Shards);
         let reason = match self.placer().complete_replicas(group) {
             0 => "no complete replica is left",
-            _ if spare == Some(None) => "too few complete shards are left",
+            _ if spare.is_none() => "too few complete shards are left",
             left if left < group.policy.min_replicas => "writes wait until a replica has been replaced",
             1 => "it has no redundancy until it has been rebuilt",
-            _ if spare == Some(Some(0)) => "its stripes have no redundancy until they have been rebuilt",
+            _ if spare == Some(0) => "its stripes have no redundancy until they have been rebuilt",
             _ => return None,
         };
         Some(risk(name, self.placer().complete_replicas(group), reason))
@@ -372,6 +371,8 @@ impl State {
                 format!("group {name} would have {left} complete replicas, but writes need {needed}")
             } else if shards < data {
                 format!("group {name} would have {shards} complete shards, but reads need {data}")
+            } else if after.placer().redundancy_left(group, StoreKind::Shards).is_none() {
+                format!("group {name} could not read the stripes that still have its earlier erasure code")
             } else {
                 continue;
             };

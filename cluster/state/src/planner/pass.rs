@@ -134,6 +134,16 @@ impl<'a> Pass<'a> {
         };
         pass.view_nodes();
         pass.count_moves_in_flight();
+        // All classes share the limits on moves, so the groups that are most endangered must be healed first in all of them.
+        if state.catalog().group_classes().into_iter().nth(1).is_some() {
+            for redundancy_max in [0, 1] {
+                for class in state.catalog().group_classes() {
+                    pass.view_class(class);
+                    pass.follow_keys();
+                    pass.heal(redundancy_max);
+                }
+            }
+        }
         for class in state.catalog().group_classes() {
             pass.view_class(class);
             pass.apply_all_rules();
@@ -143,7 +153,7 @@ impl<'a> Pass<'a> {
 
     fn apply_all_rules(&mut self) {
         self.follow_keys();
-        self.heal();
+        self.heal(u8::MAX);
         self.swap_back();
         self.gather_stores();
         self.hand_over();

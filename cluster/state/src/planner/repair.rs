@@ -17,8 +17,9 @@ const HANDOVERS_MAX: usize = 32;
 const NO_SOURCE: &str = "no other replica is available";
 
 impl<'a> Pass<'a> {
-    /// Replaces the nodes that are down or have no working device, the most endangered group first.
-    pub fn heal(&mut self) {
+    /// Replaces the nodes that are down or have no working device, the most endangered group first. Skips the groups that would
+    /// survive more than `redundancy_max` further failures.
+    pub fn heal(&mut self, redundancy_max: u8) {
         let state = self.state;
         let mut endangered = Vec::new();
         for node in self.nodes_where(|_, view| !view.is_working && view.stored > 0) {
@@ -33,7 +34,7 @@ impl<'a> Pass<'a> {
                     continue;
                 }
                 let redundancy = state.placer().redundancy_left(group, kind);
-                if is_overdue || redundancy.is_none_or(|left| left == 0) {
+                if redundancy.is_none_or(|left| left == 0 || (is_overdue && left <= redundancy_max)) {
                     endangered.push((redundancy, kind, name, node));
                 }
             }

@@ -70,8 +70,8 @@ fn golden_state_hashes() {
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.limited_to(LAST_CHANGED_IN).hash().to_string()),
         [
-            "eb63eafe0241f278ecd275ac70050544680110756935248eac4511f65117abec",
-            "985fbdaaecd278820580efc5e4b1593b34c3ca0dbaf95cbd609b815941548f13",
+            "4dc7d215f55a0aaea7d17e1cb48e4d65ef7fd1fc4cfef190eedb9695ba1d56e5",
+            "27156b9cbb34dcf1c43f5636ec2094e13bd02e2c52d8043312f7114615bd7d54",
         ]
     );
 }

@@ -53,7 +53,7 @@ fn verify_layout_change(state: &State, before: &Group, after: &Group, kind: Stor
             "{store:?} for {}",
             after.filter()
         );
-        let matches = after.filter().admits(&state.membership().nodes()[&store.node]);
+        let matches = after.filter().admits(&state.membership().nodes()[&store.node].profile.labels);
         assert!(matches || store.misplaced.is_some(), "{store:?} for {}", after.filter());
     }
     for store in &old.stores {

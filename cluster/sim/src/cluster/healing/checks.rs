@@ -107,7 +107,7 @@ fn placement_problem(bed: &Testbed, state: &State, group: &Group) -> Option<&'st
     if group.is_moving() {
         return Some("is moving");
     }
-    if group.nodes().any(|node| !group.filter().admits(&state.membership().nodes()[&node])) {
+    if group.nodes().any(|node| !group.filter().admits(&state.membership().nodes()[&node].profile.labels)) {
         return Some("is on a node that does not match its selector");
     }
     if group.nodes().collect::<BTreeSet<_>>().len() < group.nodes().count() {

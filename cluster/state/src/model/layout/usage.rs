@@ -57,6 +57,9 @@ pub struct GroupUsage {
     /// repair, and a rebuild beyond this count is background work.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub converting_from: Option<u8>,
+    /// The fewest parity shards of an earlier erasure code, until all stripes with such a code have been converted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outdated_parity: Option<u8>,
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -114,7 +117,8 @@ impl GroupUsage {
         };
         self.lacks_other_data_than(committed)
             || holds_less
-            || self.converting_from != committed.converting_from
+            || (self.converting_from, self.outdated_parity)
+                != (committed.converting_from, committed.outdated_parity)
             || exceeds(self.reclaimable_bytes, committed.reclaimable_bytes, 32)
             || exceeds(self.reclaimable_shard_bytes, committed.reclaimable_shard_bytes, 32)
             || exceeds(self.shard_bytes, committed.shard_bytes, 32)

@@ -264,3 +264,61 @@ fn full_flash_beside_empty_hard_disks_is_full() {
     let counts = [N1, N2, N3].map(|node| world.state.catalog().stored_group_count(node));
     assert!(!is_full(&world) && matches!(counts, [4 | 5, 0, 4 | 5]), "{counts:?}");
 }
+
+#[test]
+fn the_most_endangered_group_is_healed_first_whatever_its_class() {
+    let mut world = World::with_classes(&["ssd hdd"; 4]);
+    (0..40).for_each(|number| world.store(plain(&format!("fast{number}")), GIB));
+    world.store(NewVolume { replicas: Some(2), ..volume("slow", "hdd", "") }, GIB);
+    let group = world.group("slow");
+    let lost = group.replica_nodes().find(|node| *node != group.owner).unwrap();
+    world.stop(lost, GRACE_MS);
+    assert_eq!(world.plan().first().and_then(|it| it.group.clone()), Some(name("slow")));
+}
+
+#[test]
+fn a_group_stays_writable_when_its_only_flash_disk_goes_to_another_node() {
+    let mut world = World::with_classes(&["ssd hdd", "hdd"]);
+    world.store(NewVolume { replicas: Some(1), ..volume("db", "flash", "") }, GIB);
+    let moved = NewDevice { path: "/moved".into(), ..device_on(N1, "/d0") };
+    perform(&mut world.state, N2, Action::AddDevice(moved));
+    assert_ne!(world.state.placer().working_stores(world.group("db"), StoreKind::Replicas), 0);
+    assert!(world.group("db").misplaced_stores().next().is_some());
+}
+
+#[test]
+fn a_dedup_domain_has_one_class_and_follows_its_groups() {
+    let mut world = World::with_classes(&["ssd hdd", "ssd hdd", "hdd"]);
+    let participant = |text, class| NewVolume {
+        dedup: Some(DedupRole::Participant(name("vms"))),
+        replicas: Some(2),
+        ..volume(text, class, "")
+    };
+    let maintain = |world: &mut World| {
+        for (action, _) in world.state.block_store_changes(|| VolumeId(id_of("store"))) {
+            let _ = submit(&mut world.state, N1, action);
+            finish_all(&mut world.state);
+        }
+    };
+    world.store(participant("db", "flash"), GIB);
+    maintain(&mut world);
+    world.store(volume("archive", "hdd", ""), GIB);
+    let join = Action::JoinDedupDomain { group: name("archive"), domain: name("vms") };
+    for action in [Action::CreateVolume(participant("other", "hdd")), join] {
+        assert!(world.refusal(action).contains("dedup domain vms is for devices of class flash"));
+    }
+    world.run(set_devices("db", "hdd", ""));
+    let (compression, erasure_code, min_replicas, failure_domain) = Default::default();
+    let (group, replicas) = (name("db"), Some(3));
+    world.run(Action::SetGroupPolicy {
+        group,
+        compression,
+        replicas,
+        erasure_code,
+        min_replicas,
+        failure_domain,
+    });
+    (0..2).for_each(|_| maintain(&mut world));
+    let store = world.state.catalog().block_store(&name("vms")).unwrap().1;
+    assert_eq!((store.class, store.policy.replicas), (class("hdd"), 3));
+}

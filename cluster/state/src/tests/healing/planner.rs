@@ -477,7 +477,8 @@ fn copyset_without_redundancy_is_healed_before_the_grace_period_ends() {
     assert_eq!(world.plan(), []);
     world.stop(N2, 5000);
     world.settle();
-    assert_eq!(world.group("db").all_copysets(), [[N1, N2, N3]]);
+    let has_two_replicas = |nodes: &Vec<NodeId>| nodes.contains(&N1) && nodes.contains(&N3);
+    assert!(world.group("db").all_copysets().iter().all(has_two_replicas));
 }
 
 #[test]

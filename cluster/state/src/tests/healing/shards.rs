@@ -158,6 +158,22 @@ fn a_conversion_keeps_the_epoch_and_the_stores_that_it_can_use() {
 }
 
 #[test]
+fn stripes_of_an_earlier_code_count_until_they_are_converted() {
+    let mut world = World::of(&[100; 7]);
+    world.run(create("2+1", "node"));
+    world.report("db", GroupUsage { shard_bytes: 10 * GIB, ..GroupUsage::default() });
+    let lost = *shard_nodes(&world).last().unwrap();
+    world.run(convert(None, code("4+2")));
+    let is_at_risk = |world: &World| {
+        let forecast = world.state.forecast_with(&Scenario::Lose(lost), &PlannerSettings::default());
+        format!("{:?}", forecast.unwrap().at_risk).contains("its stripes have no redundancy")
+    };
+    assert!(is_at_risk(&world));
+    world.report("db", GroupUsage { shard_bytes: 5 * GIB, ..GroupUsage::default() });
+    assert!(!is_at_risk(&world));
+}
+
+#[test]
 fn a_seventh_node_takes_over_the_shards_of_a_lost_one() {
     let mut world = filled(&[100; 7]);
     let lost = shard_nodes(&world)[5];

@@ -213,6 +213,16 @@ fn numbers_are_given_in_turn() {
 }
 
 #[test]
+fn further_replicas_of_a_wide_group_go_to_different_nodes() {
+    let mut world = World::of(&[100; 7]);
+    world.create(N1, "db", ("node", 2), 10 * GIB);
+    (3..=7).for_each(|node| _ = world.run(add_copyset(&[N1, NodeId(node)])));
+    world.run(set_replicas(3));
+    let layout = &world.group("db").layout;
+    assert!((2..=7).all(|node| layout.copysets_with(NodeId(node)).count() <= 3), "{layout:?}");
+}
+
+#[test]
 fn copysets_that_become_equal_are_merged() {
     let mut world = world();
     world.run(add_copyset(&[N1, N2, N4]));

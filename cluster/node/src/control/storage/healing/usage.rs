@@ -15,6 +15,7 @@ use ashlar_state::{
 use super::{Singleton, Survey};
 use crate::control::storage::dispatch::Dispatcher;
 use crate::data::Stopped;
+use crate::data::engine::code_of;
 use crate::ownership;
 use crate::ownership::lane_keys;
 
@@ -140,6 +141,11 @@ async fn measure(
     let sum = |field: fn(&ReplicationStatus) -> u64| lanes.iter().map(|lane| field(lane)).sum();
     // Only projects show the live bytes, which change more often than the number of segments.
     let has_projects = !survey.state.tenancy().projects().is_empty();
+    // A lane learns of a new layout and of a new code separately.
+    let may_have_outdated_stripes = |lane: &&ReplicationStatus| {
+        lane.shards.outdated_stripes > 0
+            || (lane.shards.stripes > 0 && lane.shards.code != code_of(group.policy))
+    };
     let mut usage = GroupUsage {
         bytes: sum(|lane| lane.compacted_bytes),
         live_bytes: if has_projects { sum(|lane| lane.live_bytes) } else { 0 },
@@ -148,6 +154,7 @@ async fn measure(
         shard_bytes: sum(|lane| lane.shard_bytes),
         incomplete_shards: lanes.iter().fold(0, |mask, lane| mask | lane.shards.incomplete.0),
         converting_from: group.usage.converting_from.filter(|_| !are_complete(&lanes)),
+        outdated_parity: group.usage.outdated_parity.filter(|_| lanes.iter().any(may_have_outdated_stripes)),
         ..GroupUsage::default()
     };
     // The owner asks its open lanes for their garbage, and only the other nodes need the report.
