@@ -36,6 +36,7 @@ fn snapshot(name: &str) -> Value {
 fn device(state: &str) -> Value {
     json!({
         "id": UUID, "node": "a", "path": "/dev/nvme1n1", "size_bytes": 1_u64 << 40, "state": state, "added_ms": 0,
+        "class": "nvme",
         "space": { "used_bytes": 1_u64 << 39, "reserved_bytes": 1_u64 << 30, "free_bytes": null },
     })
 }
@@ -102,18 +103,18 @@ vm/boot  10 GiB   4096  log            -       -       -      -         -       
 fn groups_are_shown_and_changed() {
     let group = json!({
         "name": "vm", "owner": "a", "compression": "lz4", "volumes": ["vm/boot", "vm/data"],
-        "size_bytes": 3_u64 << 30, "snapshots": 4, "health": "ok", "space": space(),
+        "size_bytes": 3_u64 << 30, "snapshots": 4, "health": "ok", "space": space(), "class": "flash",
     });
     let (stdout, _, _) = run_with(&["group", "ls"], vec![(200, json!({ "groups": [group] }))], 0);
     let expected = "\
-NAME  VOLUMES   SIZE  SNAPSHOTS  COMPRESSION  REPLICAS  HEALTH  LOGICAL  PHYSICAL  OWNER  ENCRYPTED  LABELS
-vm          2  3 GiB          4  lz4          1         ok        3 GiB   2.5 GiB  a      no         -
+NAME  VOLUMES   SIZE  SNAPSHOTS  COMPRESSION  REPLICAS  CLASS  HEALTH  LOGICAL  PHYSICAL  OWNER  ENCRYPTED  LABELS
+vm          2  3 GiB          4  lz4          1         flash  ok        3 GiB   2.5 GiB  a      no         -
 ";
     assert_eq!(stdout, expected);
     let mut degraded = group.clone();
     (degraded["replicas"], degraded["health"]) = (json!(2), json!("degraded"));
     let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, degraded)], 0);
-    assert!(stdout.contains("Replicas     2\nHealth       degraded\n"), "{stdout}");
+    assert!(stdout.contains("Replicas     2\nClass        flash\nHealth       degraded\n"), "{stdout}");
     let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, group.clone())], 0);
     assert!(stdout.contains("Stored       1 GiB\n"), "{stdout}");
     let set = ["group", "set", "vm", "--compress", "lz4"];
@@ -209,7 +210,7 @@ vm/data: 4 KiB in 1 extent
 fn devices_are_added_and_removed() {
     let add = ["device", "add", "/dev/nvme1n1"];
     let (stdout, _, requests) = run_with(&add, vec![(201, device("active"))], 0);
-    assert_eq!(stdout, "added /dev/nvme1n1: 1 TiB\n");
+    assert_eq!(stdout, "added /dev/nvme1n1: 1 TiB, class nvme\n");
     assert_eq!(requests[0].1, json!({ "path": "/dev/nvme1n1", "force": false }));
     let make = ["device", "add", "/srv/disk0", "--size", "64GiB"];
     let (_, _, requests) = run_with(&make, vec![(201, device("active"))], 0);
@@ -221,9 +222,9 @@ fn devices_are_added_and_removed() {
     let list = json!({ "devices": [device("active"), device("failed")] });
     let (stdout, _, _) = run_with(&["device", "list"], vec![(200, list)], 0);
     let expected = "\
-PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE   NODE  SERIAL  WEAR
-/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        active  a     -       -
-/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        failed  a     -       -
+PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE   NODE  CLASS  SERIAL  WEAR
+/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        active  a     nvme   -       -
+/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        failed  a     nvme   -       -
 ";
     assert_eq!(stdout, expected);
     let on = |path: &str, backend: &str, fallback_reason: Value| {

@@ -67,7 +67,7 @@ fn full_flash_is_full_beside_an_empty_hard_disk() {
     assert_fails(&node, "group set big --class flash", 4, "devices of class flash");
     run(&node, "volume create db --size 1280MiB --thick");
     let status = run(&node, "status");
-    assert!(status.contains("of the pool of class flash") && status.contains("hdd: 8GiB"), "{status}");
+    assert!(status.contains("of the pool of class flash") && status.contains("hdd: 8 GiB"), "{status}");
     let capacity = node.client.status().unwrap().capacity;
     assert!(
         capacity.usable_free_bytes < Some(400 << 20)

@@ -116,6 +116,8 @@ fn a_new_node_takes_the_place_of_a_lost_one() {
     assert_fails(&second, &format!("node remove {name} --yes"), 4, "--force");
     let dir = member("d");
     let new = join(&dir, &second);
+    // Only an owner that has opened the group can verify the other replicas.
+    run_eventually(&second, "debug check db");
     assert_fails(&second, &format!("node remove {name} --force"), 2, "No data will be lost");
     run_eventually(&second, &format!("node remove {name} --force --yes"));
     third.await_finding(&ashlar_api::codes::cluster::NODE_NOT_REPLACED);

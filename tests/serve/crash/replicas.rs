@@ -53,7 +53,7 @@ fn until(node: &Node, what: &str, is_so: impl Fn() -> bool) {
     let end = Instant::now() + REBUILD_MAX;
     while !is_so() {
         let findings = node.client.status().map(|status| status.findings);
-        assert!(Instant::now() < end, "{what}: {findings:?}\n{}", node.log());
+        assert!(Instant::now() < end, "{what}: {findings:?}\n{:?}\n{}", node.client.operations(), node.log());
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -119,6 +119,8 @@ fn missing_replica_is_tolerated_and_its_stale_data_is_ignored() {
     let (code, output) = offline_check(&fixture, &[&first, &second]);
     assert!(code == 0 && output.contains("no corruption found"), "{code} {output}");
     let node = fixture.start();
+    // A fast host would overwrite all data before the rebuild has begun.
+    until(&node, "the rebuild did not begin", || !node.client.operations().unwrap().operations.is_empty());
     let load = fixture.load(&node);
     load.wait_for(200);
     wait_until_rebuilt(&node);

@@ -262,7 +262,8 @@ pub fn wide_stripes(test: &str, seed: u64) -> Measured {
         let mut filler = script.filler(3 * SPREAD_BYTES).await;
         let copysets = || script.group().shard_layout.copysets.len();
         bed.in_time("gaining copysets", bed.wait_until(|| copysets() >= 3)).await;
-        filler.append(2 * SPREAD_BYTES, Duration::ZERO).await;
+        // The owner reports no change of less than 4 MiB of shards.
+        filler.append(5 * SPREAD_BYTES, Duration::ZERO).await;
         let is_spread =
             || script.group().usage.further_shard_bytes.iter().filter(|bytes| **bytes > 0).count() >= 2;
         bed.in_time("spreading the stripes", bed.wait_until(is_spread)).await;

@@ -21,13 +21,13 @@ fn assert_scales(test: &str, nodes: usize, size: (u64, u64), factor: f64) {
 
 #[test]
 fn a_wide_group_heals_faster_on_12_nodes_than_on_6() {
-    assert_scales("rebuilds::a_wide_group", 12, (4, 2 << 20), 1.3);
+    assert_scales("rebuilds::a_wide_group", 12, (6, 2 << 20), 1.5);
 }
 
 #[test]
-#[ignore = "takes a minute; `scripts/test full` runs it"]
+#[ignore = "takes two minutes; `scripts/test full` runs it"]
 fn healing_on_24_nodes_is_3_times_as_fast_as_on_6() {
-    assert_scales("rebuilds::healing_on_24 -- --ignored", 24, (10, 3 << 20), 3.0);
+    assert_scales("rebuilds::healing_on_24 -- --ignored", 24, (14, 3 << 20), 3.0);
 }
 
 #[test]

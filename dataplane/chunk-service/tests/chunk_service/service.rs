@@ -570,7 +570,7 @@ fn arbitrary_requests_are_answered_and_leave_other_lanes_intact() {
         // The tags and lengths of the requests. Small values make most fields valid.
         let io = [([1, 0], 65), ([2, 0], 55), ([0, 0], 2), ([4, 0], 2)];
         let pool =
-            (1..).zip([2, 71, 43, 38, 30, 34, 13, 41, 12, 13, 13, 3]).map(|(tag, len)| ([3, tag], len));
+            (1..).zip([2, 75, 43, 38, 30, 34, 13, 45, 16, 13, 13, 3]).map(|(tag, len)| ([3, tag], len));
         let kinds: Vec<([u8; 2], usize)> = io.into_iter().chain(pool).collect();
         for _ in 0..3000 {
             let (tags, len) = kinds[env.random_below(kinds.len() as u64) as usize];
