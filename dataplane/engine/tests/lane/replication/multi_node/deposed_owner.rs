@@ -74,7 +74,7 @@ impl Cluster {
 
     /// Returns a future that opens the lane on the owner's node, with the stores that it can reach.
     fn open_anyhow(&self) -> impl Future<Output = Result<SimLane, LaneError>> + use<> {
-        let (env, stores) = (self.world.env(), self.clients());
+        let (env, stores) = (self.world.env(), self.stores_of(self.planner().layout()));
         let (coordinator, config) = (self.coordinator(self.owner), self.world.config);
         async move {
             env.sleep_until(env.now().plus(Duration::from_millis(30))).await;
