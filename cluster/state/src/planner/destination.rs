@@ -125,8 +125,11 @@ impl<'a> Pass<'a> {
             {
                 continue;
             }
-            // A copyset without data may go to a full node that takes new chunks of the group anyway.
-            let is_in_use = request.group.layout_of(request.kind).regular_store(node).is_some();
+            // A copyset without data may go to a full node that takes new chunks of the group anyway. But while that node still
+            // lacks data, the owner may have to give some of that data back to this copyset.
+            let (store, usage) =
+                (request.group.layout_of(request.kind).regular_store(node), &request.group.usage);
+            let is_in_use = store.is_some_and(|it| usage.incomplete_of(request.kind) >> it.number & 1 == 0);
             if view.free_bytes(percent_max) < bytes.max(u64::from(!is_in_use)) || !accepts(view) {
                 result = if result == Search::Busy { result } else { Search::NoSpace };
                 continue;

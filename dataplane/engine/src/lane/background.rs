@@ -228,8 +228,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
         let before = self.space.reclaimed_bytes();
         let compacted = self.compact_and_checkpoint(if space { Victims::Best } else { Victims::Due }).await;
         if compacted == Err(LaneError::Full) {
-            // A retry would fail in the same way until something changes.
-            self.space.mark_stalled();
+            self.space.mark_full();
         }
         compacted?;
         if space && self.space.reclaimed_bytes() <= before {

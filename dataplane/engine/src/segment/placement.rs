@@ -220,7 +220,16 @@ impl<C: Chunks> Segments<C> {
         // Ranking a copyset is expensive, and a lane may have hundreds. One of the nearest can usually be completed.
         let kept_max = self.nearest_copyset(kept).and(kept).len();
         let nearest = self.best_copyset(|it| (it.and(kept).len() == kept_max).then(|| rank(it)));
-        if rank(nearest).0 == nearest.len() { nearest } else { self.best_copyset(rank) }
+        let best = if rank(nearest).0 == nearest.len() { nearest } else { self.best_copyset(rank) };
+        if self.space_of(best.without(kept)) == Space::Ample {
+            return best;
+        }
+        // Suppose that a segment was written to A and B while C was down, and that the copysets are ABC and ABD. The planner
+        // has not counted on that segment for D, so it must not take the space that the hosts of D need.
+        let awaits_planner = |copyset: &StoreSet| {
+            copyset.and(kept).len() == kept_max && copyset.without(kept).iter().all(|at| is_down(&at))
+        };
+        self.layout().copysets.iter().copied().find(awaits_planner).unwrap_or(best)
     }
 
     /// Returns the stores outside its copyset on which `segment` depends.

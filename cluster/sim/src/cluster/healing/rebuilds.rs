@@ -124,11 +124,12 @@ fn state(bed: &Testbed) -> std::sync::Arc<State> {
 /// Waits until no group has changed its layout, or has had data to copy, for longer than a usage report takes.
 async fn await_rest(bed: &Testbed) {
     let layouts = || Vec::from_iter(state(bed).catalog().groups().values().map(|it| it.layout.version));
-    let rebuilt_bytes = || bed.members().iter().map(|it| it.bays.written_bytes()).sum::<u64>() >> 18;
-    for _ in 0..100 {
-        let before = (layouts(), rebuilt_bytes());
+    let written_bytes = || bed.members().iter().map(|it| it.bays.written_bytes()).sum::<u64>();
+    for _ in 0..20 {
+        let (before, bytes_before) = (layouts(), written_bytes());
         bed.sleep(Duration::from_secs(7)).await;
-        if (layouts(), rebuilt_bytes()) == before {
+        // The nodes also copy the control state to their disks, after each attempt of a rebuild that lacks space.
+        if layouts() == before && written_bytes() - bytes_before < 2 * u64::from(SLOT_BYTES) {
             return;
         }
     }
@@ -297,11 +298,13 @@ pub fn nearly_full_cluster(test: &str, seed: u64) -> Result<(Report, [u64; 3]), 
     const NODES: usize = 6;
     let adjust = |index, node: &mut NodePlan| {
         node.membership = if index < NODES { Membership::Initial } else { Membership::Spare };
-        (node.placement.rebalance, node.placement.spread_size) = (true, Bytes::from_mib(8));
+        node.lanes.free_share_min = ashlar_engine::lane::LaneConfig::default().free_share_min;
+        (node.placement.rebalance, node.placement.spread_size) = (true, Bytes::from_mib(24));
     };
     let percents = Rc::new(Cell::new([0; 3]));
     let result = Rc::clone(&percents);
-    let report = run((test, seed), (NODES + 1, 256), adjust, async move |bed| {
+    // Each replica of a lane has open segments that the planner does not foresee. On a smaller disk, those would decide the result.
+    let report = run((test, seed), (NODES + 1, 768), adjust, async move |bed| {
         bed.form().await;
         let loads = || {
             let (state, members) = (state(&bed), bed.members());
@@ -314,17 +317,19 @@ pub fn nearly_full_cluster(test: &str, seed: u64) -> Result<(Report, [u64; 3]), 
         };
         let mut groups = Vec::new();
         for number in 0..12 {
-            groups.push(Filled::create(&bed, &format!("g{number}"), 3, &[], 2 << 20).await);
+            groups.push(Filled::create(&bed, &format!("g{number}"), 3, &[], 10 << 20).await);
         }
-        groups.push(Filled::create(&bed, "wide", 3, &[], 24 << 20).await);
+        groups.push(Filled::create(&bed, "wide", 3, &[], 72 << 20).await);
         await_rest(&bed).await;
         while percent() < 85 {
             // The group whose fullest node has the most room grows.
             let fullest = |it: &&mut Filled<'_>| {
                 it.group().nodes().map(|node| state(&bed).placer().node_load(node).bytes).max()
             };
-            let group = groups[..12].iter_mut().min_by_key(fullest).expect("there are groups");
-            let bytes = if percent() < 80 { 2 << 20 } else { 512 << 10 };
+            let has_room = |it: &&mut Filled<'_>| it.group().usage.bytes < 24 << 20;
+            let group =
+                groups[..12].iter_mut().filter(has_room).min_by_key(fullest).expect("there are groups");
+            let bytes = if percent() < 80 { 4 << 20 } else { 2 << 20 };
             bed.in_time("filling", group.filler.append(bytes, Duration::ZERO)).await;
             bed.sleep(Duration::from_secs(6)).await;
         }

@@ -350,8 +350,10 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         if let Work::Replica(replica) = work
             && !is_full()
             && !self.reservation.is_active()
+            && !self.space.wait_for_rebuild_space(replica.store_number).await
+            && !self.may_take_last_slots(replica)
         {
-            self.space.wait_for_rebuild_space(replica.store_number).await;
+            pass.full.update(|full| full | store_bit);
         }
         let copied = match work {
             _ if is_full() => Ok(false),
@@ -364,6 +366,14 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             pass.full.update(|full| full | store_bit);
         }
         copied
+    }
+
+    /// Returns true if a copy matters more than the writes of hosts on its node: its segment has no redundancy, or the copy frees
+    /// another slot of the same store.
+    fn may_take_last_slots(&self, replica: &MissingReplica) -> bool {
+        let segments = &self.base.segments;
+        segments.redundancy(segments.healthy_replicas(replica.segment)) < 2
+            || segments.stores_of(replica.segment).contains(replica.store_number)
     }
 
     /// Makes a copy, and drops the surplus chunks of its segment if that was the last copy. Returns true if it has made it.

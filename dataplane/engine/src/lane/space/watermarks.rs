@@ -49,6 +49,9 @@ const REMOTE_GC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After such a wait has been in vain, writes fail without one for this long.
 const REMOTE_GC_PAUSE: Duration = Duration::from_secs(10);
 
+/// The time after which a lane repeats a round that has found no slot.
+const FULL_RETRY_INTERVAL: Duration = Duration::from_secs(3);
+
 /// Compares the free space of a lane's stores with the watermarks, and tracks the progress of the attempts to
 /// gain more.
 pub(crate) struct FreeSpace<E: Env, C: Chunks> {
@@ -60,6 +63,10 @@ pub(crate) struct FreeSpace<E: Env, C: Chunks> {
     reclaimed_bytes: Cell<i64>,
     /// The next segment number, and the required share of garbage, when compaction last ran out of victims.
     stalled_at: Cell<Option<(u64, u32)>>,
+    /// The stores that were below the low watermark at that time.
+    stalled_on: Cell<StoreSet>,
+    /// When the last round has found no slot, unless it has been repeated since.
+    found_full_at: Cell<Option<Instant>>,
     /// True if the last search of all segments found victims for several further rounds.
     has_many_victims: Cell<bool>,
     /// When writers stop waiting for the lanes on other nodes.
@@ -73,6 +80,8 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
             requests: Rc::clone(requests),
             reclaimed_bytes: Cell::default(),
             stalled_at: Cell::default(),
+            stalled_on: Cell::default(),
+            found_full_at: Cell::default(),
             has_many_victims: Cell::default(),
             remote_gc_deadline: Cell::default(),
         }
@@ -81,7 +90,10 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     /// Has the lane compact if one of its stores is short of space, and waits for that until `deadline`. See
     /// [`crate::lane::Lane::relieve_stores`].
     pub(crate) async fn relieve_stores(&self, deadline: Instant) {
-        if self.requests.is_out_of_space() && self.free_bytes() > 0 {
+        let is_retry_due =
+            self.found_full_at.get().is_some_and(|at| self.base.env.now().since(at) >= FULL_RETRY_INTERVAL);
+        if is_retry_due || (self.requests.is_out_of_space() && self.free_bytes() > 0) {
+            self.found_full_at.set(None);
             self.stalled_at.set(None);
         }
         if self.wants_compaction() && !self.base.segments.lacks_stores() {
@@ -163,7 +175,23 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
             true => 1,
             false => SEARCH_INTERVAL_MIN.max(self.base.state().table().len() as u32 / WHOLE),
         };
-        share < stalled_share || self.base.segments.next_number() - segment >= u64::from(interval)
+        share < stalled_share
+            || self.base.segments.next_number() - segment >= u64::from(interval)
+            || !self.stalled_on.get().includes(self.low_stores())
+    }
+
+    /// Returns the stores of a lane with several copysets that are below the low watermark. Each has victims of its own: a lane
+    /// that has found none on A may have many on B.
+    fn low_stores(&self) -> StoreSet {
+        let segments = &self.base.segments;
+        let is_low = |at: &u8| {
+            let info = segments.store(*at).info();
+            info.free < self.low_watermark(&info)
+        };
+        match segments.has_several_copysets() {
+            true => segments.regular().without(segments.absent()).iter().filter(is_low).collect(),
+            false => StoreSet::EMPTY,
+        }
     }
 
     /// Records the number of victims that a search of all segments has found.
@@ -180,6 +208,14 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     pub(crate) fn mark_stalled(&self) {
         let stalled_at = self.garbage_share_min().map(|share| (self.base.segments.next_number(), share));
         self.stalled_at.set(stalled_at);
+        self.stalled_on.set(self.low_stores());
+    }
+
+    /// Records that a round has found no slot. Other lanes may have held the reserve, and a lane does not see them return it.
+    /// An idle lane would then keep garbage that the hosts of those lanes need, so the round is repeated after a while.
+    pub(crate) fn mark_full(&self) {
+        self.mark_stalled();
+        self.found_full_at.set(Some(self.base.env.now()));
     }
 
     /// Returns the bytes that writers may log during a round that reclaims `gain_bytes`, or `None` if there is
@@ -210,8 +246,8 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     }
 
     /// Delays a rebuild for a limited time while its target is far below the low watermark, so that compaction
-    /// keeps up with it and the last slots are left to hosts.
-    pub(crate) async fn wait_for_rebuild_space(&self, store_number: u8) {
+    /// keeps up with it and the last slots are left to hosts. Returns false if the target is still that full.
+    pub(crate) async fn wait_for_rebuild_space(&self, store_number: u8) -> bool {
         let deadline = self.base.env.now().plus(self.base.config.remote_gc_timeout);
         let is_short = || {
             let info = self.base.segments.store(store_number).info();
@@ -220,6 +256,7 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
         while is_short() && self.base.env.now() < deadline && self.base.check().is_ok() {
             self.base.sleep(REMOTE_GC_POLL_INTERVAL).await;
         }
+        !is_short()
     }
 
     /// Records that a write has succeeded after [`Self::wait_for_remote_gc`].
