@@ -1,10 +1,18 @@
 //! Unit attentions: which nexus gets which, when, and how often.
 
+use std::sync::Arc;
+
+use ashlar_env::units::VolumeId;
+use ashlar_env::volume::VolumeInfo;
+use ashlar_env::{Instant, Volume};
+use ashlar_iscsi::scsi::copy::env::CopyEnv;
 use ashlar_iscsi::scsi::sense::Asc;
 use ashlar_iscsi::scsi::space::Space;
 use ashlar_iscsi::scsi::{Request, Status};
+use ashlar_iscsi::server::exports::Exports;
+use ashlar_iscsi::view::Targets;
 
-use super::fixture::{Fixture, TARGET, cdb_16, sense};
+use super::fixture::{Fixture, Memory, TARGET, cdb_16, sense, targets};
 
 const READY: [u8; 6] = [0; 6];
 
@@ -99,7 +107,7 @@ fn a_new_lun_raises_a_unit_attention_that_report_luns_clears() {
         fixture.configure(|targets| {
             let units = &mut targets.targets.get_mut(TARGET).unwrap().units;
             let mut unit = units[&1].clone();
-            unit.volume.id = ashlar_env::units::VolumeId(uuid::Uuid::from_u128(lun.into()));
+            unit.volume.id = VolumeId(uuid::Uuid::from_u128(lun.into()));
             units.insert(lun, unit);
         });
     };
@@ -154,7 +162,7 @@ fn an_ended_nexus_gets_no_unit_attention() {
     let fixture = Fixture::small();
     let id = fixture.targets.targets[TARGET].units[&1].volume.id;
     let (gone, stays) = (fixture.other(2), fixture.other(3));
-    let state = std::sync::Arc::clone(gone.state());
+    let state = Arc::clone(gone.state());
     while state.take(id).is_some() {}
     drop(gone);
     assert_eq!(fixture.shared.nexuses().len(), 2);
@@ -169,4 +177,19 @@ fn the_aca_attribute_is_refused_without_aca() {
     let fixture = Fixture::small();
     let request = Request { attribute: ashlar_iscsi::scsi::Attribute::Aca, ..fixture.request(&READY, 0) };
     assert_eq!(sense(&fixture.submit(&fixture.nexus, &request, &[])), (5, 0x49, 0));
+}
+
+#[test]
+fn a_lun_reports_a_reset_as_soon_as_it_leads_to_another_volume() {
+    let fixture = Fixture::small();
+    let copy_env = CopyEnv::new(|| Instant(0), || 0, drop);
+    let exports = Exports::new(Arc::clone(&fixture.shared), copy_env);
+    let update = |targets: Targets| {
+        let open = |_| Some(Memory::new(targets.targets[TARGET].units[&1].volume));
+        ashlar_sim::run_to_end(exports.update(&Arc::new(targets.clone()), open));
+    };
+    update(fixture.targets.clone());
+    assert!(!fixture.shared.nexuses()[0].any());
+    update(targets(VolumeInfo { id: VolumeId(uuid::Uuid::from_u128(77)), ..fixture.memory.info() }));
+    assert!(fixture.shared.nexuses()[0].any(), "the host could write to the other volume");
 }
