@@ -13,7 +13,7 @@ use crate::{
 };
 use crate::{Backing, DeviceClass, DeviceFilter, ErrorCode};
 
-/// Replica count of a new group that spans nodes, if there are enough failure domains.
+/// Replica count of a new group whose failure domain is not `device`, if there are enough failure domains.
 pub const REPLICAS_DEFAULT: u8 = 3;
 
 /// A new group gets one lane for this many bytes of its first volume.
@@ -203,12 +203,12 @@ impl Placer<'_> {
         Ok(Some(Plan { failure_domain, class, policy, replica_nodes, shard_nodes, is_lazy: false }))
     }
 
-    /// Returns the default replica count of a new group that spans nodes in `domain`.
+    /// Returns the default replica count of a new group in `domain`, which is not `device`.
     pub(crate) fn default_replicas(&self, domain: &FailureDomain, filter: DeviceFilter<'_>) -> u8 {
         self.domain_count(filter, domain, None, REPLICAS_DEFAULT.into()).max(1) as u8
     }
 
-    /// Checks that `filter` has devices in enough failure domains for a group with `policy` that spans nodes.
+    /// Checks that `filter` has devices in enough failure domains for a group with `policy`.
     pub(super) fn check_domains_for(
         &self,
         policy: &Policy,
@@ -299,6 +299,7 @@ impl Placer<'_> {
     /// are up, then those that are not avoided, then those that have a store of the group, then the lowest provisioned share of
     /// the capacity, then the fewest groups. `existing` has the group if it exists, and the places that each node has just been
     /// given.
+    #[expect(clippy::too_many_arguments, reason = "a new group has no record yet that would have them")]
     fn add_nodes(
         &self,
         nodes: &mut Vec<NodeId>,

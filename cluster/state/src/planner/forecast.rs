@@ -14,6 +14,9 @@ use crate::{
     Name, NewDevice, Node, NodeId, NodeLoad, Reason, State, Store, StoreKind, StoreRole,
 };
 
+/// The failure domain, the size of a copyset, the stores of it that one domain may have, and the devices.
+type CopysetRules<'a> = (&'a FailureDomain, usize, usize, DeviceFilter<'a>);
+
 /// Maximum number of passes of a forecast. The planner terminates, so this only bounds the time.
 const PASSES_MAX: usize = 100_000;
 
@@ -432,8 +435,8 @@ impl State {
         let nodes: Vec<_> = nodes.map(|node| (node, placer.class_load(node.node_id, class))).collect();
         let (largest, _) = nodes.iter().max_by_key(|(_, load)| load.bytes)?;
         let lost = largest.node_id;
-        // The failure domain, the size of a copyset, the stores of it that one domain may have, the devices, and the data.
-        let mut needs: Vec<((&FailureDomain, usize, usize, DeviceFilter<'_>), u64)> = Vec::new();
+        // The data of each kind of copyset.
+        let mut needs: Vec<(CopysetRules<'_>, u64)> = Vec::new();
         // The data that each node cannot take, because it already stores the group.
         let mut barred: BTreeMap<NodeId, u64> = BTreeMap::new();
         let groups = self

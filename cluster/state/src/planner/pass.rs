@@ -135,7 +135,7 @@ impl<'a> Pass<'a> {
         pass.view_nodes();
         pass.count_moves_in_flight();
         // All classes share the limits on moves, so the groups that are most endangered must be healed first in all of them.
-        if state.catalog().group_classes().into_iter().nth(1).is_some() {
+        if state.catalog().group_classes().nth(1).is_some() {
             for redundancy_max in [0, 1] {
                 for class in state.catalog().group_classes() {
                     pass.view_class(class);

@@ -630,7 +630,7 @@ impl ControlHandle {
     /// # Errors
     ///
     /// Refuses this node itself. Without `force`, also refuses a node that has data or is not drained; with it,
-    /// other nodes take its place in groups that span nodes, and its other groups stay listed as unavailable.
+    /// other nodes take its place in groups that have other nodes, and its other groups stay listed as unavailable.
     /// An operator's forced removal uses [`Self::abandon_node`], which checks the loss first.
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ApiError> {
         let request = format!("remove node {}", self.state().membership().node_name(node));

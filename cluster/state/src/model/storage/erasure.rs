@@ -13,9 +13,9 @@ pub const SHARDS_MAX: u8 = 20;
 /// Maximum number of parity shards. Data that is not encoded yet has at least one replica more.
 pub const PARITY_SHARDS_MAX: u8 = REPLICAS_MAX - 1;
 
-/// Minimum replica count of an erasure-coded group that spans nodes. With 2, a pause of one node would leave the only current
+/// Minimum replica count of an erasure-coded group, unless its failure domain is `device`. With 2, a pause of one node would leave the only current
 /// maps on the other, without which no stripe can be read. Every code has at least this many failure domains.
-const SPANNING_REPLICAS_MIN: u8 = 3;
+const CODED_REPLICAS_MIN: u8 = 3;
 
 /// A Reed-Solomon code with k data shards and m parity shards, written `k+m`. Any k shards recover the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +65,7 @@ impl ErasureCode {
     /// Returns the replica count of the log and the metadata of a group with this code and the failure `domain`.
     pub fn replicas(self, domain: &FailureDomain) -> u8 {
         // A pool continues on any other device when one fails.
-        if domain.is_device() { self.parity + 1 } else { SPANNING_REPLICAS_MIN.max(self.parity + 1) }
+        if domain.is_device() { self.parity + 1 } else { CODED_REPLICAS_MIN.max(self.parity + 1) }
     }
 }
 

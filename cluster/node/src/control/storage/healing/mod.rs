@@ -10,8 +10,8 @@
 //! | `usage` | reporting the usage of groups and the node's capacity, for the planner |
 
 mod absences;
-mod release;
 mod usage;
+mod vacated;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -27,8 +27,8 @@ use ashlar_state::{Action, DeviceState, Group, Name, NodeReport, State};
 
 use super::dispatch::Dispatcher;
 use super::healing::absences::AbsenceLog;
-use super::healing::release::Releases;
 use super::healing::usage::UsageReporter;
+use super::healing::vacated::VacatedStores;
 use super::lanes::GroupLanes;
 use super::operations::Rebuilder;
 use crate::control::disks::POLL_INTERVAL;
@@ -88,7 +88,7 @@ pub(super) struct ReplicaMonitor<P: Platform> {
     rebuilder: Rc<Rebuilder<P>>,
     rebuild_request: Singleton,
     absences: AbsenceLog,
-    releases: Releases,
+    vacated_stores: VacatedStores,
     usage: UsageReporter,
 }
 
@@ -100,8 +100,8 @@ impl<P: Platform> ReplicaMonitor<P> {
         lanes: Rc<GroupLanes<P>>,
         rebuilder: Rc<Rebuilder<P>>,
     ) -> Self {
-        let (rebuild_request, absences, releases, usage) = Default::default();
-        Self { env, dispatcher, control, lanes, rebuilder, rebuild_request, absences, releases, usage }
+        let (rebuild_request, absences, vacated_stores, usage) = Default::default();
+        Self { env, dispatcher, control, lanes, rebuilder, rebuild_request, absences, vacated_stores, usage }
     }
 
     /// Polls until the data reactors stop.
@@ -127,7 +127,7 @@ impl<P: Platform> ReplicaMonitor<P> {
             });
         }
         if self.control.phase() == Phase::Ready {
-            self.releases.propose(env, &self.control, &survey);
+            self.vacated_stores.propose(env, &self.control, &survey);
             self.usage.report(env, &self.control, &self.dispatcher, &survey).await?;
         }
         Ok(())

@@ -20,7 +20,7 @@ const SPARE_IDLE_TIME: Duration = Duration::from_secs(30);
 
 /// Submits one report at a time, so that operators' requests do not queue behind many of them.
 #[derive(Default)]
-pub(super) struct Releases {
+pub(super) struct VacatedStores {
     task: Singleton,
     /// By group, epoch and layout version. A report that succeeds changes the version.
     backoff: Backoff<(GroupId, u64, u64)>,
@@ -28,7 +28,7 @@ pub(super) struct Releases {
     idle_since: BTreeMap<GroupId, Instant>,
 }
 
-impl Releases {
+impl VacatedStores {
     /// Starts to give up what each group no longer needs, unless earlier reports are still running.
     pub fn propose(&mut self, env: &impl Env, control: &ControlHandle, survey: &Survey) {
         if self.task.is_running() {
