@@ -238,6 +238,8 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
         }
         if self.space.reclaimed_bytes() <= before {
             self.space.mark_stalled();
+        } else {
+            self.space.mark_gain();
         }
         Ok(())
     }

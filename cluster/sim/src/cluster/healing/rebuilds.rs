@@ -296,15 +296,18 @@ pub fn heal_before_a_move(test: &str, seed: u64) -> Result<Report, Failure> {
 /// Returns the first checker failure.
 pub fn nearly_full_cluster(test: &str, seed: u64) -> Result<(Report, [u64; 3]), Failure> {
     const NODES: usize = 6;
+    const SLOTS: u64 = 768;
+    /// In 256ths. On a real disk, the low watermark is far more slots than all lanes have open.
+    const LOW_WATERMARK: u32 = 20;
     let adjust = |index, node: &mut NodePlan| {
         node.membership = if index < NODES { Membership::Initial } else { Membership::Spare };
-        node.lanes.free_share_min = ashlar_engine::lane::LaneConfig::default().free_share_min;
+        node.lanes.free_share_min = LOW_WATERMARK;
         (node.placement.rebalance, node.placement.spread_size) = (true, Bytes::from_mib(24));
     };
     let percents = Rc::new(Cell::new([0; 3]));
     let result = Rc::clone(&percents);
     // Each replica of a lane has open segments that the planner does not foresee. On a smaller disk, those would decide the result.
-    let report = run((test, seed), (NODES + 1, 768), adjust, async move |bed| {
+    let report = run((test, seed), (NODES + 1, SLOTS), adjust, async move |bed| {
         bed.form().await;
         let loads = || {
             let (state, members) = (state(&bed), bed.members());
@@ -342,7 +345,14 @@ pub fn nearly_full_cluster(test: &str, seed: u64) -> Result<(Report, [u64; 3]), 
         bed.sleep(Duration::from_secs(10)).await;
         await_rest(&bed).await;
         let partial = percent();
-        if let Some(problem) = unused_space(&bed, node) {
+        let (low_bytes, mut full) =
+            (SLOTS * u64::from(SLOT_BYTES) * u64::from(LOW_WATERMARK) / 256, Vec::new());
+        for member in bed.members() {
+            let free_bytes: u64 =
+                storage_of(&member).await.devices.values().filter_map(|it| it.free_bytes).sum();
+            full.extend((free_bytes < low_bytes).then(|| node_of(&member)));
+        }
+        if let Some(problem) = unused_space(&bed, node, &full) {
             bed.fail::<()>("healing", problem).await;
         }
         for group in &mut groups {
@@ -366,15 +376,19 @@ pub fn nearly_full_cluster(test: &str, seed: u64) -> Result<(Report, [u64; 3]), 
 }
 
 /// Describes a copyset that still lacks the replica of the node `lost`, although a node has space for that replica; or a heal that
-/// has stopped half way.
-fn unused_space(bed: &Testbed, lost: NodeId) -> Option<String> {
+/// has stopped half way, although its destination is not among the nodes that are `full` to the low watermark.
+fn unused_space(bed: &Testbed, lost: NodeId, full: &[NodeId]) -> Option<String> {
     /// The planner leaves the rest of each node to hosts.
     const HEAL_PERCENT: u64 = 95;
     let state = state(bed);
     let mut waiting = 0;
     for (name, group) in state.catalog().groups().iter() {
         let layout = &group.layout;
-        if layout.regular_store(lost).is_none() && (group.is_stored_on(lost) || group.usage.incomplete != 0) {
+        let lacks_space = layout.stores_in(group.usage.incomplete).any(|store| full.contains(&store.node));
+        if layout.regular_store(lost).is_none()
+            && (group.is_stored_on(lost) || group.usage.incomplete != 0)
+            && !lacks_space
+        {
             return Some(format!("the heal of group {name} has stopped: {layout:?}, {:?}", group.usage));
         }
         let further = &group.usage.further_copyset_bytes;

@@ -171,11 +171,15 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
             if choice == Victims::Due { self.space.garbage_share_min() } else { Some(GARBAGE_SHARE_MIN) };
         let Some(share_min) = share_min else { return };
         let placeable = self.base.segments.placeable(StoreSet::EMPTY);
+        let nearly_full: StoreSet =
+            placeable.iter().filter(|at| self.space.has_only_last_slots(*at)).collect();
         // A segment has a threshold of its own if it awaits a rebuild, or is on one of several copysets.
         let share_min_of = |id, live| {
             let stores = self.base.segments.store_set(id);
             let differs = !stores.includes(placeable) || self.base.segments.has_several_copysets();
             match choice == Victims::Due && live > 0 && differs {
+                // Such a store would give its reserve to the live data, and have no chunk to delete in return.
+                true if !stores.includes(nearly_full) => None,
                 true => self.space.garbage_share_min_on(stores),
                 false => Some(share_min),
             }

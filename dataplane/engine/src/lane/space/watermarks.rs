@@ -49,8 +49,10 @@ const REMOTE_GC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After such a wait has been in vain, writes fail without one for this long.
 const REMOTE_GC_PAUSE: Duration = Duration::from_secs(10);
 
-/// The time after which a lane repeats a round that has found no slot.
+/// The time after which a lane repeats a round that has found no slot. It doubles with each such round in a row, because even
+/// those rounds write.
 const FULL_RETRY_INTERVAL: Duration = Duration::from_secs(3);
+const FULL_RETRY_DOUBLINGS_MAX: u32 = 6;
 
 /// Compares the free space of a lane's stores with the watermarks, and tracks the progress of the attempts to
 /// gain more.
@@ -65,8 +67,9 @@ pub(crate) struct FreeSpace<E: Env, C: Chunks> {
     stalled_at: Cell<Option<(u64, u32)>>,
     /// The stores that were below the low watermark at that time.
     stalled_on: Cell<StoreSet>,
-    /// When the last round has found no slot, unless it has been repeated since.
-    found_full_at: Cell<Option<Instant>>,
+    /// When a round that has found no slot is repeated, and the number of such rounds since the last gain.
+    retry_at: Cell<Option<Instant>>,
+    full_rounds: Cell<u32>,
     /// True if the last search of all segments found victims for several further rounds.
     has_many_victims: Cell<bool>,
     /// When writers stop waiting for the lanes on other nodes.
@@ -81,7 +84,8 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
             reclaimed_bytes: Cell::default(),
             stalled_at: Cell::default(),
             stalled_on: Cell::default(),
-            found_full_at: Cell::default(),
+            retry_at: Cell::default(),
+            full_rounds: Cell::default(),
             has_many_victims: Cell::default(),
             remote_gc_deadline: Cell::default(),
         }
@@ -90,10 +94,9 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     /// Has the lane compact if one of its stores is short of space, and waits for that until `deadline`. See
     /// [`crate::lane::Lane::relieve_stores`].
     pub(crate) async fn relieve_stores(&self, deadline: Instant) {
-        let is_retry_due =
-            self.found_full_at.get().is_some_and(|at| self.base.env.now().since(at) >= FULL_RETRY_INTERVAL);
+        let is_retry_due = self.retry_at.get().is_some_and(|at| self.base.env.now() >= at);
         if is_retry_due || (self.requests.is_out_of_space() && self.free_bytes() > 0) {
-            self.found_full_at.set(None);
+            self.retry_at.set(None);
             self.stalled_at.set(None);
         }
         if self.wants_compaction() && !self.base.segments.lacks_stores() {
@@ -215,7 +218,13 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     /// An idle lane would then keep garbage that the hosts of those lanes need, so the round is repeated after a while.
     pub(crate) fn mark_full(&self) {
         self.mark_stalled();
-        self.found_full_at.set(Some(self.base.env.now()));
+        let doublings = self.full_rounds.replace((self.full_rounds.get() + 1).min(FULL_RETRY_DOUBLINGS_MAX));
+        self.retry_at.set(Some(self.base.env.now().plus(FULL_RETRY_INTERVAL * (1 << doublings))));
+    }
+
+    /// Records that a round has gained space.
+    pub(crate) fn mark_gain(&self) {
+        self.full_rounds.set(0);
     }
 
     /// Returns the bytes that writers may log during a round that reclaims `gain_bytes`, or `None` if there is
@@ -245,14 +254,17 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
         self.base.unless_stopped(self.base.env.sleep_until(now.plus(REMOTE_GC_POLL_INTERVAL))).await
     }
 
+    /// Returns true if a store is so far below the low watermark that its free slots are left to hosts.
+    pub(crate) fn has_only_last_slots(&self, store_number: u8) -> bool {
+        let info = self.base.segments.store(store_number).info();
+        info.free < self.low_watermark(&info) / 2
+    }
+
     /// Delays a rebuild for a limited time while its target is far below the low watermark, so that compaction
     /// keeps up with it and the last slots are left to hosts. Returns false if the target is still that full.
     pub(crate) async fn wait_for_rebuild_space(&self, store_number: u8) -> bool {
         let deadline = self.base.env.now().plus(self.base.config.remote_gc_timeout);
-        let is_short = || {
-            let info = self.base.segments.store(store_number).info();
-            info.free < self.low_watermark(&info) / 2
-        };
+        let is_short = || self.has_only_last_slots(store_number);
         while is_short() && self.base.env.now() < deadline && self.base.check().is_ok() {
             self.base.sleep(REMOTE_GC_POLL_INTERVAL).await;
         }
