@@ -9,7 +9,8 @@ use super::model::{CERTIFICATE_LIFETIME_MS, Cluster, simulate};
 use super::{sleep_ms, wait_until};
 use crate::service::*;
 use ashlar_api::codes;
-use ashlar_env::Clock;
+use ashlar_env::join::join;
+use ashlar_env::{Clock, Rng};
 use ashlar_state::testing::new_host;
 use ashlar_state::{Action, MasterKey, NodeChange, NodeId, NodeRole, SecretHash};
 
@@ -97,8 +98,11 @@ fn no_join_token_that_names_a_node_outlasts_its_removal() {
         .await;
         let overlapping_count = Cell::new(0);
         // A creation is in flight at all times. The tokens expire quickly, because their number is limited.
-        let create_tokens = async || {
+        let create_tokens = async |_: usize| {
             while !has_left() {
+                // In lockstep, all creations could be between two commits at the moment of the removal.
+                let pause = Duration::from_micros(cluster.env.random_below(2000));
+                cluster.env.sleep_until(cluster.env.now().plus(pause)).await;
                 let (token, _) = issuer.create_join_token(Duration::from_millis(50), false).await.unwrap();
                 let is_valid =
                     issuer.state().membership().join_tokens().contains_key(&SecretHash(token.hash().0));
@@ -109,7 +113,7 @@ fn no_join_token_that_names_a_node_outlasts_its_removal() {
             }
         };
         let removal = async { remover.remove_node(NodeId(3), true).await.unwrap() };
-        zip(removal, zip(create_tokens(), create_tokens())).await;
+        zip(removal, join((0..12).map(&create_tokens))).await;
         assert!(overlapping_count.get() > 0, "no token was committed after the removal");
     });
 }
