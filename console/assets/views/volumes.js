@@ -111,7 +111,7 @@ function placement({ replicas, reasons }) {
   const columns = {
     Node: (it) => it.node,
     State: (it) => badge(it.state),
-    Replica: (it) => `${it.index} (${it.role})`,
+    Store: (it) => `${it.store} (${it.role})`,
     "Failure domain": (it) => it.domain ?? it.node,
     "Last reported": (it) => (it.stale ? "stale" : it.complete ? "complete" : "incomplete"),
   };
