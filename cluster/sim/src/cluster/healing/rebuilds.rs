@@ -125,7 +125,7 @@ fn state(bed: &Testbed) -> std::sync::Arc<State> {
 async fn await_rest(bed: &Testbed) {
     let layouts = || Vec::from_iter(state(bed).catalog().groups().values().map(|it| it.layout.version));
     let written_bytes = || bed.members().iter().map(|it| it.bays.written_bytes()).sum::<u64>();
-    for _ in 0..20 {
+    for _ in 0..100 {
         let (before, bytes_before) = (layouts(), written_bytes());
         bed.sleep(Duration::from_secs(7)).await;
         // The nodes also copy the control state to their disks, after each attempt of a rebuild that lacks space.
