@@ -156,13 +156,19 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         Ok(moved)
     }
 
-    /// Returns the index of the stream for `item`. The older the data, the longer it is likely to stay live.
-    fn stream_for(&self, item: &Item) -> usize {
+    /// Returns the index of the stream for `item` among `open`. The older the data, the longer it is likely to stay live.
+    fn stream_for(&self, item: &Item, open: &Streams<C>) -> usize {
         let slots = self.base.segments.slots();
         let streams = (slots / self.base.config.slots_per_stream.max(1)) as usize;
         let age = self.base.segments.next_number() - item.address.segment.0;
         let by_age = usize::from(age > u64::from(slots) / 2) + usize::from(age > u64::from(slots) * 2);
-        by_age.min(streams).min(RELOCATION_STREAMS_MAX - 1)
+        let wanted = by_age.min(streams).min(RELOCATION_STREAMS_MAX - 1);
+        // A stream stays open after the round. With one stream, a round frees at least as many slots as it takes. Each further
+        // stream could keep a slot of the reserve for good, and all lanes of a device share that reserve.
+        if open[wanted].is_none() && self.space.free_bytes() == 0 {
+            return open.iter().position(Option::is_some).unwrap_or(wanted);
+        }
+        wanted
     }
 
     /// Reads `victim` into `bytes` and returns its live items, with checksums verified. Skips the read if the
@@ -197,7 +203,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
             }
             let start = item.position as usize * GRANULE_BYTES;
             let stored = &bytes[start..start + usize::from(item.granules) * GRANULE_BYTES];
-            let stream = &mut streams[self.stream_for(item)];
+            let stream = &mut streams[self.stream_for(item, streams)];
             if stream.is_none() {
                 *stream = Some(self.batches.open_stream(SegmentKind::Relocated).await?);
             }

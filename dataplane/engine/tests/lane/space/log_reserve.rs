@@ -10,6 +10,7 @@ use ashlar_engine::log::{Coordinator, LocalCoordinator, Planted};
 use ashlar_env::Clock;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::join::join;
+use ashlar_env::units::ByteRange;
 use ashlar_sim::Crash;
 
 use crate::harness::helpers::{filled, id, read, run_on_driver_node, write};
@@ -168,6 +169,23 @@ fn many_lanes_resume_after_simultaneous_takeovers_on_a_full_pool() {
             lanes = join(ids.iter().map(async |id| world.open_lane(&stores, *id).await.unwrap())).await;
         }
         assert!(writes_resume(&world, &lanes).await);
+    });
+}
+
+/// An open stream keeps its slot while the lane is idle, and the other lanes of the pool need the reserve too.
+#[test]
+fn compaction_of_old_and_new_data_opens_only_one_stream_in_the_reserve() {
+    run_on_driver_node(|mut world| async move {
+        (world.config.free_share_min, world.config.slots_per_stream) = (0, 8);
+        let stores = world.format().await;
+        let lane = fill(&world, &stores, &[LANE]).await.remove(0);
+        let (disk, len) = (lane.disk(1, 4096), 3 * PIECE_BYTES as u64);
+        for start in [0, lane.report().volumes[0].mapped_bytes - 8 * len] {
+            disk.discard(ByteRange { start, len }).await.unwrap();
+        }
+        lane.reclaim_space().await.unwrap();
+        let targets = stores[0].list(None).into_iter().filter(|it| it.id.kind == SegmentKind::Relocated);
+        assert_eq!(targets.filter(|it| it.sealed.is_none()).count(), 1);
     });
 }
 
