@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_config::Bytes;
+use ashlar_engine::lane::LaneConfig;
 use ashlar_sim::{DiskFaults, DiskGeometry, Failure, Prng, Profile, Report};
 use ashlar_state::{Action, Group, MoveCause, NodeId, OperationKind, State, StoreKind};
 
@@ -289,7 +290,7 @@ pub fn heal_before_a_move(test: &str, seed: u64) -> Result<Report, Failure> {
 }
 
 /// Fills 6 nodes to 85 % with a wide group and small ones, and destroys one node. The others cannot hold all its data, but must
-/// take what fits. Once a further node has joined, all groups must recover. Returns the utilisation of the working nodes in
+/// take what fits, and hosts must still be able to overwrite their data. Once a further node has joined, all groups must recover. Returns the utilisation of the working nodes in
 /// percent: before the loss, after the partial heal, and at the end.
 ///
 /// # Errors
@@ -297,11 +298,9 @@ pub fn heal_before_a_move(test: &str, seed: u64) -> Result<Report, Failure> {
 pub fn nearly_full_cluster(test: &str, seed: u64) -> Result<(Report, [u64; 3]), Failure> {
     const NODES: usize = 6;
     const SLOTS: u64 = 768;
-    /// In 256ths. On a real disk, the low watermark is far more slots than all lanes have open.
-    const LOW_WATERMARK: u32 = 20;
     let adjust = |index, node: &mut NodePlan| {
         node.membership = if index < NODES { Membership::Initial } else { Membership::Spare };
-        node.lanes.free_share_min = LOW_WATERMARK;
+        node.lanes.free_share_min = LaneConfig::default().free_share_min;
         (node.placement.rebalance, node.placement.spread_size) = (true, Bytes::from_mib(24));
     };
     let percents = Rc::new(Cell::new([0; 3]));
@@ -345,19 +344,12 @@ pub fn nearly_full_cluster(test: &str, seed: u64) -> Result<(Report, [u64; 3]), 
         bed.sleep(Duration::from_secs(10)).await;
         await_rest(&bed).await;
         let partial = percent();
-        let (low_bytes, mut full) =
-            (SLOTS * u64::from(SLOT_BYTES) * u64::from(LOW_WATERMARK) / 256, Vec::new());
-        for member in bed.members() {
-            let free_bytes: u64 =
-                storage_of(&member).await.devices.values().filter_map(|it| it.free_bytes).sum();
-            full.extend((free_bytes < low_bytes).then(|| node_of(&member)));
-        }
-        if let Some(problem) = unused_space(&bed, node, &full) {
+        if let Some(problem) = unused_space(&bed, node) {
             bed.fail::<()>("healing", problem).await;
         }
         for group in &mut groups {
             group.filler.verify().await;
-            bed.in_time("overwriting", group.filler.overwrite(256 << 10)).await;
+            bed.in_time("overwriting", group.filler.overwrite(2 << 20)).await;
         }
 
         let (member, added) = (bed.members().remove(0), &bed.machines[NODES]);
@@ -376,19 +368,15 @@ pub fn nearly_full_cluster(test: &str, seed: u64) -> Result<(Report, [u64; 3]), 
 }
 
 /// Describes a copyset that still lacks the replica of the node `lost`, although a node has space for that replica; or a heal that
-/// has stopped half way, although its destination is not among the nodes that are `full` to the low watermark.
-fn unused_space(bed: &Testbed, lost: NodeId, full: &[NodeId]) -> Option<String> {
+/// has stopped half way.
+fn unused_space(bed: &Testbed, lost: NodeId) -> Option<String> {
     /// The planner leaves the rest of each node to hosts.
     const HEAL_PERCENT: u64 = 95;
     let state = state(bed);
     let mut waiting = 0;
     for (name, group) in state.catalog().groups().iter() {
         let layout = &group.layout;
-        let lacks_space = layout.stores_in(group.usage.incomplete).any(|store| full.contains(&store.node));
-        if layout.regular_store(lost).is_none()
-            && (group.is_stored_on(lost) || group.usage.incomplete != 0)
-            && !lacks_space
-        {
+        if layout.regular_store(lost).is_none() && (group.is_stored_on(lost) || group.usage.incomplete != 0) {
             return Some(format!("the heal of group {name} has stopped: {layout:?}, {:?}", group.usage));
         }
         let further = &group.usage.further_copyset_bytes;

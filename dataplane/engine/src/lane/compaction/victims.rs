@@ -213,12 +213,17 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
         }
     }
 
-    /// Returns the granules that `live` ones take after relocation, including batch headers and items. Returns `None`
-    /// if a segment with them has less garbage than `share_min`, or than any victim must have.
+    /// Returns the granules that `live` ones take after relocation, including batch headers, items and their share of a
+    /// relocation index. Returns `None` if a segment with them has less garbage than `share_min`, or than any victim must have.
+    ///
+    /// The planner fills nodes according to this estimate, so the estimate must not be too low.
     pub(super) fn size_as_victim(&self, live: i64, share_min: Option<u32>) -> Option<i64> {
         let capacity = i64::from(self.base.segments.segment_bytes()) / GRANULE_BYTES as i64;
         let (batch, payload) = self.batch_capacity();
-        let size = (live * batch / payload).min(capacity);
+        // Each victim ends with a partial batch, which has the header and the padding of a whole one.
+        let padding = if live > 0 { (self.base.align_bytes / GRANULE_BYTES) as i64 } else { 0 };
+        let index = (self.base.index_bytes_max() / GRANULE_BYTES) as i64;
+        let size = ((live * batch / payload + padding) * capacity / (capacity - index)).min(capacity);
         let share_min = share_min.unwrap_or(GARBAGE_SHARE_MIN);
         ((capacity - size) * i64::from(WHOLE) >= capacity * i64::from(share_min)).then_some(size)
     }

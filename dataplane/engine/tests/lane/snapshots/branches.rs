@@ -283,12 +283,12 @@ fn every_version_retains_its_contents_on_any_branch() {
 
 #[test]
 fn branches_survive_concurrent_writes_and_crashes() {
-    let (mut stats, seeds) = (Stats::default(), seeds(0..8));
+    let (mut stats, seeds) = (Stats::default(), seeds(0..16));
     for seed in seeds.clone() {
         let options = RunOptions { verifies: seed % 2 == 0, ..Operations::Branches.into() };
         random::run(seed, options, |_| {}, &mut stats).unwrap_or_else(|failure| panic!("{failure}"));
     }
-    if seeds.count() >= 8 {
+    if seeds.count() >= 16 {
         assert_eq!(
             stats.marks.missing(&[
                 "a clone was flattened",
