@@ -640,10 +640,16 @@ pub(crate) async fn heap_buffer(len: usize) -> BufMut {
 /// that store, and leave the rest of its space to the lanes that have no other copyset.
 const SHORT_OF_SPACE_DIVISOR: u32 = 8;
 
+/// A store is low on space with less than one of this many slots free, which is the default low watermark of compaction. Garbage
+/// keeps any aged store short of space, but only live data keeps a store low on space.
+const LOW_ON_SPACE_DIVISOR: u32 = 32;
+
 /// How much space some stores have for new chunks. More is greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Space {
-    /// A store is short of space. The value is the number of free slots in the fullest store.
+    /// A store is low on space. The value is the number of free slots in the fullest store.
+    Low(u32),
+    /// A store is short of space. The value is as for `Low`.
     Short(u32),
     Ample,
 }
@@ -651,11 +657,16 @@ pub(crate) enum Space {
 impl Space {
     /// Returns the space of the stores with these `infos`.
     pub fn of(infos: impl Iterator<Item = StoreInfo>) -> Self {
-        let (mut is_short, mut free) = (false, u32::MAX);
+        let (mut is_low, mut is_short, mut free) = (false, false, u32::MAX);
         for info in infos {
+            is_low |= info.free < info.slots / LOW_ON_SPACE_DIVISOR;
             is_short |= info.free <= info.slots / SHORT_OF_SPACE_DIVISOR;
             free = free.min(info.free);
         }
-        if is_short { Self::Short(free) } else { Self::Ample }
+        match (is_low, is_short) {
+            (true, _) => Self::Low(free),
+            (false, true) => Self::Short(free),
+            (false, false) => Self::Ample,
+        }
     }
 }

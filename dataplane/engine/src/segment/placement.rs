@@ -45,7 +45,7 @@ impl<C: Chunks> Segments<C> {
                     let usable = copyset.iter().filter_map(|at| spaces[usize::from(at)]);
                     let (count, space) =
                         usable.fold((0, Space::Ample), |(count, space), it| (count + 1, space.min(it)));
-                    (count, space, preferred == Some(copyset))
+                    (self.replicas_worth(count, space), space, preferred == Some(copyset))
                 })
             }
         };
@@ -109,6 +109,17 @@ impl<C: Chunks> Segments<C> {
         Space::of(stores.iter().map(|at| StoreInfo { free: self.free_slots_in(at), ..self.store(at).info() }))
     }
 
+    /// Returns how many of `replicas` count in the choice of a copyset, if the stores of those replicas have `space`.
+    ///
+    /// Suppose that the copysets are ABC and ADE, that C is lost, and that D is too full to replace C. If ADE was always better
+    /// than AB, overwrites and compaction would move the data of AB there until D had no slot left for any host.
+    fn replicas_worth(&self, replicas: usize, space: Space) -> usize {
+        match space {
+            Space::Low(_) => replicas.min(self.configured_minimum().max(2)),
+            Space::Short(_) | Space::Ample => replicas,
+        }
+    }
+
     /// Returns true if each store of `copyset` works, and is not short of space.
     pub(super) fn takes_segments(&self, copyset: StoreSet) -> bool {
         self.with_devices(copyset, StoreSet::EMPTY) == copyset && self.space_of(copyset) == Space::Ample
@@ -118,13 +129,20 @@ impl<C: Chunks> Segments<C> {
     /// or are the preferred copyset.
     /// A smaller difference is not worth the commit of a switch.
     pub(crate) fn has_better_space(&self, other: StoreSet, current: StoreSet) -> bool {
-        self.has_several_copysets()
-            && self.redundancy(other) >= self.redundancy(current)
-            && match (self.space_of(current), self.space_of(other)) {
+        if !self.has_several_copysets() {
+            return false;
+        }
+        let (space, other_space) = (self.space_of(current), self.space_of(other));
+        self.replicas_worth(self.redundancy(other), other_space)
+            >= self.replicas_worth(self.redundancy(current), space)
+            && match (space, other_space) {
                 (Space::Ample, Space::Ample) => other != current && self.preferred_copyset() == Some(other),
-                (Space::Ample, Space::Short(_)) => false,
-                (Space::Short(_), Space::Ample) => true,
-                (Space::Short(current), Space::Short(other)) => other > 2 * current,
+                (Space::Ample, _) => false,
+                (_, Space::Ample) => true,
+                (
+                    Space::Low(free) | Space::Short(free),
+                    Space::Low(other_free) | Space::Short(other_free),
+                ) => other_free > 2 * free,
             }
     }
 
