@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::pin::{Pin, pin};
 
-use ashlar_engine::ids::{LaneId, LaneKey};
+use ashlar_engine::ids::{Epoch, LaneId, LaneKey};
 use ashlar_engine::stripe::Code;
 use ashlar_env::join::join;
 
@@ -13,6 +13,7 @@ use super::latency::LOSSES;
 use super::rebuild::{LARGE_SEGMENTS, unique, with_default_sizes};
 use super::takeover::{read, write};
 use super::*;
+use crate::harness::world::take_all_slots;
 
 const SIX_NODES: Size = Size { nodes: 6, ..THREE_NODES };
 const CHANGES: u32 = 5;
@@ -620,6 +621,29 @@ fn a_lane_outgrows_every_node() {
             );
         }
         cluster.check_no_orphans(&lane).await;
+    });
+}
+
+/// The first copyset has lost a node. The second one is complete, but node 3 has only 2 of its 120 slots left.
+#[test]
+fn overwrites_stay_on_a_degraded_copyset_while_the_other_is_low_on_space() {
+    script_on(SIX_NODES, 5, as_on_a_node, |cluster| async move {
+        let lane = cluster.create_with(&[[0, 1, 2], [0, 3, 4]]).await;
+        write(&lane, 0, 1).await.unwrap();
+        lane.abandon().await;
+        let pool = cluster.process(3).pool.clone();
+        let mut taken = take_all_slots(&pool).await;
+        while pool.info().free < 2 {
+            pool.delete(taken.pop().unwrap(), Epoch(1)).await.unwrap();
+        }
+        cluster.crash(2);
+        let lane = cluster.reopen().await;
+        // These take several segments.
+        for _ in 0..40 {
+            write(&lane, 0, 2).await.unwrap();
+        }
+        assert_eq!(pool.list(Some(LANE.key)).len(), 0);
+        assert_eq!(read(&lane, 0).await, Ok(2));
     });
 }
 
