@@ -33,8 +33,11 @@ impl Cluster {
     /// Rebuilds until the regular stores have everything, and checks that the spares are then emptied.
     async fn return_from_spares(&self, lane: &SimLane) {
         self.rebuild_all(lane).await;
-        let regular = self.planner().layout().regular();
-        let is_empty = |at| self.chunks_on(at).iter().all(|it| regular.contains(it.id.store_number));
+        // A slow disk can complete a creation after its store has left the layout. The lane cannot reach that chunk. A real node
+        // deletes it in its own sweep, which these nodes lack.
+        let layout = self.planner().layout();
+        let others = layout.spares().with(layout.leaving());
+        let is_empty = |at| !self.chunks_on(at).iter().any(|it| others.contains(it.id.store_number));
         for _ in 0..150 {
             let is_vacated = lane.replication_status().vacated == self.planner().layout().spares();
             if is_vacated && (0..self.nodes.len()).all(is_empty) {
