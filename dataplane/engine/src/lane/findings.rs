@@ -156,11 +156,21 @@ impl<E: Env, C: Chunks> Findings<E, C> {
         self.corruptions.borrow_mut().retain(|(segment, ..), _| is_retained(*segment));
     }
 
-    /// Removes the corruption records of the segments and stripes that have been freed.
+    /// Removes the corruption records of the segments and stripes that have been freed, and of the replicas that have left the
+    /// list of their segment.
+    ///
+    /// Let a segment move from A and B to A and C. A corrupt chunk on B is not repaired, because B takes no new chunks. Its record
+    /// ends with the move, unless A had no intact data either, so that the chunk on C lacks the same block.
     pub(crate) fn forget_freed(&self) {
-        self.retain_corruptions(|segment| {
-            self.base.state().table().has_chunks(segment)
-                || self.base.segments.stripes().get(segment).is_some()
+        let segments = &self.base.segments;
+        self.corruptions.borrow_mut().retain(|&(segment, store_number, _), corruption| {
+            let still_applies = || {
+                corruption.other_copies == OtherCopies::Unusable
+                    || segments.stores_of(segment).contains(store_number)
+                    || segments.stripes().of(segment).is_some()
+            };
+            segments.stripes().get(segment).is_some()
+                || (self.base.state().table().has_chunks(segment) && still_applies())
         });
     }
 

@@ -565,6 +565,23 @@ fn a_failed_copy_spares_the_chunk_of_a_leaving_store_that_has_returned() {
 }
 
 #[test]
+fn a_corrupt_chunk_on_a_leaving_store_is_reported_only_until_its_segment_has_moved() {
+    script(1, as_on_a_node, |cluster| async move {
+        let lane = cluster.create_with(&[[0, 1]]).await;
+        write(&lane, 0, 7).await.unwrap();
+        lane.close().await.unwrap();
+        let lane = cluster.reopen_with(1, 2).await;
+        lane.roll().await.unwrap();
+        cluster.corrupt(1, &filled(4096, 7)).await;
+        lane.scrub(1 << 40).await;
+        assert_eq!(lane.report().scrub.corruptions.len(), 1);
+        cluster.vacate(&lane).await;
+        assert_eq!(lane.report().scrub.corruptions, []);
+        assert_eq!(read(&lane, 0).await, Ok(7));
+    });
+}
+
+#[test]
 fn the_only_replica_moves_but_never_opens_without_its_source() {
     script_on(SIX_NODES, 3, as_on_a_node, |mut cluster| async move {
         let lane = cluster.create_on(1).await;
