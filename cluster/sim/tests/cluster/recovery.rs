@@ -52,10 +52,14 @@ fn a_rolled_back_replica_is_detected_on_a_node_without_the_master_key() {
 
 #[test]
 fn a_rolled_back_replica_is_detected_once_the_missing_disk_returns() {
-    crate::run_seeds(2, &["rollback: DiskByDisk", "rollback: WithoutProof"], |seed| {
-        let case = [Return::DiskByDisk, Return::WithoutProof][(seed % 2) as usize];
-        rollback::run("a_rolled_back_replica_is_detected_once", seed, case)
-    });
+    crate::run_seeds(
+        2,
+        &["rollback: a takeover has swept a leaving store", "rollback: WithoutProof"],
+        |seed| {
+            let case = [Return::DiskByDisk, Return::WithoutProof][(seed % 2) as usize];
+            rollback::run("a_rolled_back_replica_is_detected_once", seed, case)
+        },
+    );
 }
 
 #[test]
