@@ -23,6 +23,7 @@ pub(super) fn rebuild_view(state: &State, live: &Live) -> Option<RebuildView> {
     let replicas = (state.membership().nodes().len() > 1).then(|| replica_view(state, live)).flatten();
     // A finished copy says nothing about the groups that still wait for a node.
     let replicas = replicas.filter(|it| it.done_bytes < it.total_bytes || live.storage.degraded.is_empty());
+    let replicas = replicas.or_else(|| policy_view(state, live));
     let mut drains = state.operations().running().filter(|it| it.kind.drained_device().is_some()).peekable();
     if drains.peek().is_none() {
         return replicas;
@@ -91,6 +92,19 @@ fn catch_up_view(state: &State, live: &Live) -> Option<RebuildView> {
         done_bytes,
         total_bytes,
         remaining_ms: scale(elapsed_ms, total_bytes - done_bytes, done_bytes),
+    })
+}
+
+/// Returns the copies that a change of policy still needs, or `None` if there are none. Those copies may stay within the nodes
+/// of a group, so that no layout shows them, and the owner may not have begun them yet, or may wait for space.
+fn policy_view(state: &State, live: &Live) -> Option<RebuildView> {
+    let groups = || state.catalog().groups().values().filter(|it| it.usage.converting_from.is_some());
+    groups().next()?;
+    Some(RebuildView {
+        causes: vec![MoveCause::Policy.as_str().to_owned()],
+        groups: groups().count() as u64,
+        total_bytes: groups().map(|group| bytes_left(live, group)).fold(0, u64::saturating_add),
+        ..RebuildView::default()
     })
 }
 
@@ -281,7 +295,7 @@ fn copyset_reason(state: &State, group: &Group, kind: StoreKind) -> Option<Strin
     let copysets: Vec<_> = (0..layout.copysets.len()).map(names).collect();
     let unit = if kind == StoreKind::Replicas { "part of its data" } else { "stripe" };
     (copysets.len() > 1).then(|| {
-        format!("it has outgrown its nodes, and keeps each {unit} on one of {}", copysets.join(", "))
+        format!("it has several copysets, and each {unit} belongs on one of {}", copysets.join(", "))
     })
 }
 
@@ -335,7 +349,7 @@ fn shard_reasons(state: &State, group: &Group, intact: usize) -> Vec<String> {
         let nodes: Vec<_> = layout.regular().map(|store| node_name(store.node)).collect();
         let (nodes, needed) = (nodes.join(", "), code.data());
         format!(
-            "its {code} stripes are on nodes {nodes}; {intact} shards are complete and reachable; \
+            "its {code} stripes belong on nodes {nodes}; {intact} shards are complete and reachable; \
              reads need {needed}"
         )
     });

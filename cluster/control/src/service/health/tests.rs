@@ -177,6 +177,23 @@ fn the_cluster_settles_only_once_every_owner_has_reported_and_the_state_agrees()
 }
 
 #[test]
+fn the_cluster_does_not_settle_before_a_change_of_class_has_begun_to_copy() {
+    let (mut state, mut live) = (cluster(), Live::default());
+    live.storage.groups.insert(state.catalog().groups()[&name("db")].id, SpaceView::ZERO);
+    let class = DeviceClass::parse("hdd").ok();
+    for node in [N1, N2, N3] {
+        perform(&mut state, node, Action::AddDevice(NewDevice { class, ..device_on(node, "/hdd") }));
+    }
+    assert!(status(&state, &live).is_settled());
+    perform(
+        &mut state,
+        N1,
+        Action::SetGroupDevices { group: name("db"), class, node_selector: None, any_node: false },
+    );
+    assert_eq!(status(&state, &live).rebuild.map(|it| it.causes), Some(vec!["policy".to_owned()]));
+}
+
+#[test]
 fn the_cluster_does_not_settle_during_any_step_of_a_replacement() {
     let mut state = storage_cluster_of(1);
     let live = Live::default();
