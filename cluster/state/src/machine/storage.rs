@@ -15,7 +15,7 @@ use crate::{
     NewClone, NewDevice, NewVolume, NodeId, OperationKind, Origin, Reason, SnapshotName, SnapshotVolumeName,
     Volume, VolumeId, VolumeName,
 };
-use crate::{ErrorCode, Policy};
+use crate::{ErrorCode, Group, Policy};
 
 impl State {
     /// Adds a device to the local node, unless a pass-through volume uses its disk. A device of another node moves.
@@ -117,6 +117,15 @@ impl State {
         };
         if let Some(class) = self.catalog.store_classes(device.node).find(is_last) {
             let (node, own) = (self.membership.node_name(device.node), device.class);
+            let waits = |group: &Group| {
+                group.misplaced_stores().any(|it| it.node == device.node && group.class_of(it) == class)
+            };
+            if self.catalog.misplaced_groups().any(|(_, group)| waits(group)) {
+                let cause = format!("it still has data of groups that are waiting to leave node {node}");
+                return Err(Reason::new(ApiErrorKind::InUse, cause).hint(
+                    "wait with `ashlar status --watch`, which also tells if a group has no place to go",
+                ));
+            }
             let cause =
                 format!("node {node} stores groups of class {class}, and has no other device of that class");
             return Err(Reason::new(ApiErrorKind::InUse, cause).hint(format!(

@@ -127,6 +127,10 @@ fn a_request_that_cannot_be_met_says_why() {
     }
     world.add_of_class(NodeId(4), "hdd");
     assert!(world.refusal(set_devices("db", "hdd", "")).contains("pinned to node n3"));
+    world.run(Action::SetDeviceClass { device: device_id(1, 0), class: class("retired") });
+    assert!(
+        world.refusal(Action::DrainDevice { device: device_id(1, 0) }).contains("waiting to leave node n1")
+    );
 }
 
 #[test]
