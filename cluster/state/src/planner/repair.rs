@@ -277,8 +277,9 @@ impl<'a> Pass<'a> {
     /// Moves the replicas and shards off the nodes that are being drained.
     pub fn drain(&mut self) {
         let state = self.state;
-        let is_draining = |node| state.membership().nodes().get(&node).is_some_and(|it| it.draining);
-        for node in self.nodes_where(|node, view| view.is_working && view.stored > 0 && is_draining(node)) {
+        for node in
+            self.nodes_where(|node, view| view.is_working && view.stored > 0 && self.is_draining(node))
+        {
             let reason = format!("node {} is being drained", state.membership().node_name(node));
             // The largest first, while there is still a node on which it fits.
             for Place { name, group, kind, .. } in self.places_on(node).into_iter().rev() {
@@ -407,9 +408,7 @@ impl<'a> Pass<'a> {
         }
         // A copyset of nodes that the group has already gains no space. It is worth having only if no other can take new chunks.
         // The planner would otherwise add one combination of the same nodes after the other.
-        let is_open = |nodes: &Vec<NodeId>| {
-            nodes.iter().all(|it| self.node(*it).is_working && !self.node(*it).load.is_full())
-        };
+        let is_open = |nodes: &Vec<NodeId>| nodes.iter().all(|it| self.takes_new_data(*it));
         let is_new = |other: NodeId| layout.regular_store(other).is_none();
         let first_open = match copysets.iter().any(is_open) {
             true => None,
@@ -421,8 +420,21 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Returns the copyset `base` of `group` with a node that `accepts` agrees to in place of the full `node`. The other full
-    /// nodes are replaced too, if possible. The copyset would otherwise be as full as they are.
+    /// Returns true if `node` works, is not full, and is not being drained.
+    ///
+    /// The last condition keeps two rules from undoing each other. Suppose that a group has the copysets (A, B) and (A, C), that A
+    /// is full, and that B is being drained. If the group got the copyset (B, C), the drain would turn that into (A, C) at once.
+    fn takes_new_data(&self, node: NodeId) -> bool {
+        let view = self.node(node);
+        view.is_working && !view.load.is_full() && !self.is_draining(node)
+    }
+
+    fn is_draining(&self, node: NodeId) -> bool {
+        self.state.membership().nodes().get(&node).is_some_and(|it| it.draining)
+    }
+
+    /// Returns the copyset `base` of `group` with a node that `accepts` agrees to in place of the full `node`. The other nodes that
+    /// are full or being drained are replaced too, if possible. The copyset would otherwise take no more data than they do.
     fn copyset_without(
         &self,
         Place { group, kind, .. }: Place<'_>,
@@ -432,7 +444,7 @@ impl<'a> Pass<'a> {
     ) -> Option<Vec<NodeId>> {
         let percent_max = relief_percent(self.node(node).load.percent());
         let (mut nodes, mut positions) = (base.to_vec(), Vec::from_iter(0..base.len()));
-        positions.retain(|at| self.node(base[*at]).load.is_full());
+        positions.retain(|at| self.node(base[*at]).load.is_full() || self.is_draining(base[*at]));
         positions.sort_by_key(|at| base[*at] != node);
         for at in positions {
             let fits = |(other, view): &(NodeId, &NodeView)| {

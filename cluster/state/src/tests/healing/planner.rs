@@ -327,6 +327,20 @@ fn lost_node_of_a_wide_group_is_healed_at_once_from_and_to_different_nodes() {
 }
 
 #[test]
+fn a_node_that_is_being_drained_gets_no_further_copyset() {
+    let (mut world, db) = (World::of(&[100, 100, 0]), name("db"));
+    world.create(N1, "db", ("node", 2), 50 * GIB);
+    world.add_device(N3, 40);
+    world.run(Action::AddCopyset { group: db, kind: StoreKind::Replicas, nodes: vec![N1, N3] });
+    world.create(N1, "other", ("node", 1), 45 * GIB);
+    // The data of n2 fits nowhere, so n2 stays in the first copyset. The full n1 is in both copysets.
+    world.run(Action::DrainNode { node: N2, draining: true });
+    world.settle();
+    let adds_n2 = |it: &Move| matches!(&it.action, Action::AddCopyset { nodes, .. } if nodes.contains(&N2));
+    assert!(!world.moves.iter().any(adds_n2), "{:?}", world.moves);
+}
+
+#[test]
 fn a_copyset_that_fits_nowhere_does_not_hold_up_the_others_of_its_node() {
     let mut world = World::of(&[100, 100, 100, 0]);
     world.create(N1, "db", THREE, GIB);
