@@ -142,6 +142,10 @@ impl Cluster {
             copysets.insert(self.env.random_below(2) as usize, copyset);
             planner.set_copysets(&copysets);
             "a copyset was added"
+        } else if free.is_empty() {
+            // Every node has a regular store, which takes more than one copyset.
+            planner.set_copysets(&[copyset]);
+            "all copysets but one were dropped"
         } else {
             planner.replace(node, self.pick(&free));
             "a store was replaced"
