@@ -145,6 +145,8 @@ pub struct LaneState {
     origins: BTreeMap<VolumeNumber, SnapshotNumber>,
     /// Branches, base volumes and retained snapshots.
     lineage: Lineage,
+    /// Changes whenever a volume or a snapshot is created, deleted or restored.
+    versions: versions::Versions,
     /// The birth assigned to new writes; greater than every snapshot number.
     birth: Birth,
     /// The lowest snapshot number not yet assigned.
@@ -317,6 +319,7 @@ impl LaneState {
             table: Table::default(),
             origins: BTreeMap::new(),
             lineage: Lineage::default(),
+            versions: versions::Versions::default(),
             birth: Birth::FIRST,
             next_snapshot: Birth::FIRST.first_snapshot(),
             dirty_map_bytes: 0,
@@ -462,6 +465,7 @@ impl LaneState {
     /// # Errors
     /// [`Missing`] if a copy needs an inner page that is not in memory.
     pub fn apply_control(&mut self, control: &Control) -> Result<(), Missing> {
+        self.versions.note(control);
         match *control {
             // Two concurrent requests used the same UUID; the first one wins.
             Control::Create { volume, id, .. }

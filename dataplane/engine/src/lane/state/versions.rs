@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::format::control::Control;
 use crate::ids::{Birth, Generation, SnapshotNumber};
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::map::Tree;
@@ -9,12 +10,26 @@ use crate::map::Tree;
 /// A number of blocks, the granules that they occupy, and how many of them are deduplicated.
 pub type Usage = (i64, i64, i64);
 
-/// Differs from an earlier value if a volume or a snapshot has been created or deleted since, even if both have happened.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// Differs from an earlier value of the open lane if a volume or a snapshot has been created, deleted or restored since.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Versions {
-    count: usize,
-    next_volume: VolumeNumber,
-    next_snapshot: SnapshotNumber,
+    changes: u64,
+}
+
+impl Versions {
+    /// Records that the lane applies `control`.
+    pub(super) fn note(&mut self, control: &Control) {
+        let keeps_versions = matches!(
+            control,
+            Control::Resize { .. }
+                | Control::Compress { .. }
+                | Control::Reflink { .. }
+                | Control::Deduplicate { .. }
+                | Control::Reshare { .. }
+                | Control::Noop
+        );
+        self.changes += u64::from(!keeps_versions);
+    }
 }
 
 impl LaneState {
@@ -63,11 +78,31 @@ impl LaneState {
     pub fn steady_versions(&self) -> Option<Versions> {
         let is_steady =
             !self.has_pending_deletions() && self.table.reflinks.len() == 0 && !self.has_branches();
-        let count = self.volumes.len() + self.snapshots.len();
-        is_steady.then_some(Versions {
-            count,
-            next_volume: self.next_volume,
-            next_snapshot: self.next_snapshot,
-        })
+        is_steady.then_some(self.versions)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::map::Shape;
+
+    /// A verification that begins while a snapshot is being logged must notice that snapshot, even if another one goes.
+    #[test]
+    fn a_snapshot_that_had_its_number_already_changes_the_versions() {
+        let mut state = LaneState::new(Shape::DEFAULT);
+        let older = state.next_snapshot();
+        state.use_snapshot_number(older);
+        state.apply_control(&Control::Snapshot { number: older }).unwrap();
+        let newer = state.next_snapshot();
+        state.use_snapshot_number(newer);
+        let before = state.steady_versions().unwrap();
+
+        state.apply_control(&Control::Snapshot { number: newer }).unwrap();
+        state.apply_control(&Control::DeleteSnapshot { number: older }).unwrap();
+        state.begin_reclamation();
+        state.mark_deletions_checkpointed(state.generation);
+        state.finish_snapshot_reclamation(older, Default::default());
+        assert!(state.steady_versions().unwrap() != before);
     }
 }
