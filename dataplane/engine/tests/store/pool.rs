@@ -269,6 +269,21 @@ fn fence_applies_to_current_and_future_devices() {
     });
 }
 
+/// Lanes compare the free slots with all slots. A pool must not seem full to them while the devices that take chunks are empty.
+#[test]
+fn the_slots_of_a_leaving_device_do_not_count_while_another_device_takes_chunks() {
+    with(&[larger(), geometry()], |_, pool, _| async move {
+        let (all, staying) = (pool.info().slots, pool.devices()[1].info().slots);
+        pool.set_leaving(device(0), true).unwrap();
+        for replicas in [1, 2] {
+            let info = pool.info_for(ashlar_engine::ids::DeviceClass::ANY, replicas);
+            assert_eq!((info.slots, info.free), (staying, staying));
+        }
+        pool.set_leaving(device(1), true).unwrap();
+        assert_eq!((pool.info().slots, pool.info().free), (all, 0));
+    });
+}
+
 #[test]
 fn a_leaving_device_takes_no_new_chunk_and_keeps_its_own_until_they_are_deleted() {
     with(&[larger(), geometry()], |env, pool, _| async move {

@@ -50,18 +50,25 @@ impl<E, D> Clone for ReplicaStore<E, D> {
 impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the info of the devices of `class`, with their slots counted in segments that have `replicas` replicas on
     /// distinct devices. If fewer devices accept new chunks, segments have fewer replicas. The geometry is the whole pool's.
+    ///
+    /// The slots of a device that has failed or is leaving count only if no device takes chunks. Lanes derive their watermarks from
+    /// the slots, so a large failed device would otherwise make its small and empty replacement seem nearly full.
     #[must_use]
     pub fn info_for(&self, class: DeviceClass, replicas: usize) -> StoreInfo {
         let (stores, members) = (self.inner.stores.borrow(), self.inner.members(class));
+        let has_open = members.iter().any(|it| it.is_open());
+        let slots = members.iter().filter(|it| it.is_open() || !has_open).map(|store| store.info().slots);
         let (slots, free) = if replicas <= 1 {
             let unresponsive_devices = self.inner.unresponsive_devices(class);
             let open =
                 members.iter().filter(|it| it.is_open() && !unresponsive_devices.contains(&it.device()));
-            (members.iter().map(|store| store.info().slots).sum(), open.map(|store| store.info().free).sum())
+            (slots.sum(), open.map(|store| store.info().free).sum())
         } else {
             let segments = |slots: Vec<u64>| max_segments(replicas.min(slots.len()), slots) as u32;
-            let slots = members.iter().map(|store| store.info().slots.into()).collect();
-            (segments(slots), segments(self.inner.free(class).into_values().collect()))
+            (
+                segments(slots.map(u64::from).collect()),
+                segments(self.inner.free(class).into_values().collect()),
+            )
         };
         StoreInfo {
             device: self.inner.id,
