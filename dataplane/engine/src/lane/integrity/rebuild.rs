@@ -109,6 +109,8 @@ struct Pass<'a> {
     batch_copies: u64,
     /// The [bits](Work::store_bit) of the stores that have run out of space.
     full: Cell<u128>,
+    /// The bits of the stores that have only their last slots. Some copies [may take those](Rebuilder::may_take_last_slots).
+    short: Cell<u128>,
     /// The first error. The pass continues after it, because the remaining replicas may go to other devices.
     error: RefCell<Option<LaneError>>,
 }
@@ -197,7 +199,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             self.shards.refresh_stores(true).await;
         }
         let (flows, total_bytes) = self.flows().await;
-        let (done_bytes, copies, full, error) = Default::default();
+        let (done_bytes, copies, full, short, error) = Default::default();
         let pass = Pass {
             budget,
             progress: RefCell::new(progress),
@@ -208,6 +210,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
                 .clamp(BATCH_COPIES_MIN, BATCH_COPIES_MAX)
                 .into(),
             full,
+            short,
             error,
         };
         for (rank, flows) in flows {
@@ -223,7 +226,7 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         if self.awaits_commit_to_vacate() {
             self.requests.execute_optional(Request::Log).await?;
         }
-        if pass.full.get() == 0 { Ok(pass.copies.get()) } else { Err(LaneError::Full) }
+        if pass.full.get() | pass.short.get() == 0 { Ok(pass.copies.get()) } else { Err(LaneError::Full) }
     }
 
     /// Returns all work that is possible now, and its size in bytes.
@@ -350,10 +353,12 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
         if let Work::Replica(replica) = work
             && !is_full()
             && !self.reservation.is_active()
-            && !self.space.wait_for_rebuild_space(replica.store_number).await
+            && (pass.short.get() & store_bit != 0
+                || !self.space.wait_for_rebuild_space(replica.store_number).await)
             && !self.may_take_last_slots(replica)
         {
-            pass.full.update(|full| full | store_bit);
+            pass.short.update(|short| short | store_bit);
+            return Ok(false);
         }
         let copied = match work {
             _ if is_full() => Ok(false),

@@ -1,5 +1,6 @@
 //! The I/O of a rebuild, its order and its rate, and repairs from other nodes.
 
+use ashlar_engine::ids::Epoch;
 use ashlar_engine::lane::RebuildBudget;
 use ashlar_env::Buf;
 use ashlar_env::join::join;
@@ -7,6 +8,7 @@ use ashlar_env::join::join;
 use super::takeover::{read, write};
 use super::*;
 use crate::harness::helpers::pool;
+use crate::harness::world::take_all_slots;
 
 /// Segments that take several reads.
 pub(super) const LARGE_SEGMENTS: Size = Size { nodes: 3, devices: 1, slots: 30, slot_bytes: 4 << 20 };
@@ -212,6 +214,39 @@ fn a_corrupt_source_is_not_copied() {
             }
         });
     }
+}
+
+/// Node 2 has so few free slots that it gets no further segments. A move between its devices needs no further slot.
+#[test]
+fn copies_that_leave_the_last_slots_to_hosts_do_not_hold_up_a_drain() {
+    let configure = |config: &mut Setup| {
+        as_on_a_node(config);
+        config.free_share_min = 256;
+    };
+    script_on(Size { devices: 2, ..THREE_NODES }, 3, configure, |cluster| async move {
+        let lane = cluster.create().await;
+        let volume = lane.create_volume(VolumeId(Uuid::from_u128(9)), 1 << 20).await.unwrap();
+        for block in 0..200 {
+            if block == 100 {
+                cluster.crash(2);
+            }
+            lane.disk(volume, 4096).write(block * 4096, filled(4096, 1), Durability::Fua).await.unwrap();
+        }
+        cluster.restart(2);
+        cluster.wait_for("the store is back", || lane.replication_status().absent.is_empty()).await;
+        let pool = &cluster.process(2).pool;
+        let device = pool.devices()[0].device();
+        pool.set_leaving(device, true).unwrap();
+        for id in take_all_slots(pool).await.into_iter().take(40) {
+            pool.delete(id, Epoch(1)).await.unwrap();
+        }
+        for _ in 0..10 {
+            cluster.sleep(Duration::from_secs(1)).await;
+            lane.refresh_replicas().await;
+            assert_eq!(lane.rebuild(|_, _| {}).await, Err(LaneError::Full));
+        }
+        assert_eq!(pool.chunks_on(device), 0);
+    });
 }
 
 #[test]
