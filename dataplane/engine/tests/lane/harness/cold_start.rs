@@ -26,6 +26,9 @@ use crate::harness::world::{LANE, SimLane, World};
 /// Long enough for a lane without writers to finish all background work.
 const IDLE: Duration = Duration::from_secs(20);
 
+/// Long enough for a disk without faults to create or to delete a chunk.
+const HEADER_WRITE_TIME_MAX: Duration = Duration::from_millis(100);
+
 /// The name of each volume version, and a checksum of its map.
 pub type MapHashes = Vec<(String, u64)>;
 
@@ -59,6 +62,11 @@ async fn recover_and_check(world: &World, env: &SimEnv) -> Result<MapHashes, Str
         rebuild_all(env, &lane).await?;
     }
     env.sleep_until(env.now().plus(IDLE)).await;
+    // The last step of the background work may be under way. A slot is neither free nor listed while its header is being written.
+    let deadline = env.now().plus(HEADER_WRITE_TIME_MAX);
+    while check_slots(&pool).is_err() && env.now() < deadline {
+        env.sleep_until(env.now().plus(Duration::from_millis(10))).await;
+    }
     check_replicas_match(world)?;
     if has_all_devices {
         check_stripes(world, &lane)?;
@@ -223,6 +231,18 @@ pub fn check_stripes(world: &World, lane: &SimLane) -> Result<(), String> {
     }
 }
 
+/// Checks that each slot is free, has a chunk, or is lost.
+fn check_slots(pool: &Pool<SimEnv, TestDisk>) -> Result<(), String> {
+    for store in pool.stores() {
+        let (slots, free) = (store.info().slots as usize, store.free_with_reserve() as usize);
+        let (held, lost) = (store.list(None).len(), store.lost().len());
+        if free + held + lost != slots {
+            return Err(format!("of {slots} slots {free} are free, {held} have chunks, {lost} are lost"));
+        }
+    }
+    Ok(())
+}
+
 /// Checks the space accounting: every slot is accounted for, live data fits into its segments, and the data
 /// exclusive to each version does not exceed the live data.
 async fn check_space_accounting(
@@ -230,18 +250,9 @@ async fn check_space_accounting(
     pool: &Pool<SimEnv, TestDisk>,
     has_all_devices: bool,
 ) -> Result<(), String> {
-    let mut chunks = 0;
-    for store in pool.stores() {
-        let (slots, free) = (store.info().slots as usize, store.free_with_reserve() as usize);
-        let (held, lost) = (store.list(None), store.lost().len());
-        if free + held.len() + lost != slots {
-            return Err(format!(
-                "of {slots} slots {free} are free, {} have chunks, {lost} are lost",
-                held.len()
-            ));
-        }
-        chunks += held.iter().filter(|stat| stat.id.lane.key == LANE.key).count() as u64;
-    }
+    check_slots(pool)?;
+    let held = pool.stores().into_iter().flat_map(|store| store.list(None));
+    let chunks = held.filter(|stat| stat.id.lane.key == LANE.key).count() as u64;
     let report = lane.report();
     let chunk_bytes = u64::from(pool.info().chunk_bytes);
     if report.physical_bytes != chunks * chunk_bytes {
