@@ -100,8 +100,25 @@ impl Scenario {
         self.read_all(&lane).await;
     }
 
+    /// Keeps the second disk from being so slow that a takeover leaves it behind, which happens after 500 ms whatever the lane's
+    /// timeouts are. The lane would then continue with the faulty disk alone.
+    fn limit_delays_of_healthy_disk(&self) {
+        let never = Rate::NEVER;
+        let healthy = DiskFaults {
+            slow_max: self.faults.slow_max.min(Duration::from_millis(100)),
+            latent_read_error: never,
+            lost_write: never,
+            misdirected_write: never,
+            bit_rot: never,
+            ..self.faults
+        };
+        let world = &self.workload.world;
+        world.control.set_disk_faults(world.disks[1], Some(healthy));
+    }
+
     async fn run_with_healthy_replica(self) {
         let mut lane = self.create().await;
+        self.limit_delays_of_healthy_disk();
         self.set_faulty(true);
         for _ in 0..ROUNDS {
             let busy = self.workload.work(&lane);
