@@ -72,6 +72,18 @@ impl Cluster {
         panic!("{:?} is not vacated: {:?}", self.planner().layout(), lane.replication_status());
     }
 
+    /// Converts the stripes that have an earlier erasure code.
+    async fn finish_conversion(&self, lane: &SimLane) {
+        for _ in 0..50 {
+            if lane.replication_status().shards.outdated_stripes == 0 {
+                return;
+            }
+            let _ = lane.encode_all().await;
+            self.pause(Duration::from_millis(100)).await;
+        }
+        panic!("the conversion does not end: {:?}", lane.replication_status());
+    }
+
     /// Removes the leaving stores, which must be vacated, and has their nodes delete what is left. Returns the nodes that then
     /// have no store.
     pub(super) async fn release(&self) -> Vec<usize> {
@@ -307,6 +319,8 @@ impl Cluster {
         self.mark("a store was released");
         let lane = self.reopen().await;
         self.audit(&lane).await;
+        // A stripe of an earlier 2+1 code does not survive the loss of two stores of a 2+2 copyset.
+        self.finish_conversion(&lane).await;
         self.rebuild_all(&lane).await;
         lane.abandon().await;
         self.audit_alone().await;
