@@ -8,7 +8,7 @@ use ashlar_env::Env;
 
 use super::op::Sink;
 use super::send::MARKER_SHARE_DIVISOR;
-use super::state::{OpenSegment, Preallocated};
+use super::state::{OpenSegment, Preallocated, State};
 
 use super::writer::{Log, Shared};
 use crate::chunks::{Chunks, Reserve, StoreError};
@@ -47,7 +47,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         if !shared.gains_by(current, store_set) {
             return false;
         }
-        let Ok((segment, replicas)) = shared.create_segment(store_set, Reserve::None).await else {
+        let Ok((segment, replicas)) = shared.create_wider_segment(store_set).await else {
             return false;
         };
         let created = OpenSegment::new(segment, replicas, 0);
@@ -192,6 +192,34 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
         let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
         self.segments.create_until(deadline, reserve, SegmentKind::Log, self.epoch, store_set).await
+    }
+
+    /// Creates a segment on `store_set`, which has stores that the log does not use yet.
+    ///
+    /// Suppose that a node has the devices A, B and C, that the current segment is on A and B, and that the preallocated one
+    /// is on A and C. These segments pin all three devices, so a third replica finds none, and an idle log would never change
+    /// that. The log then gives up the preallocated segment, to which it has not written.
+    async fn create_wider_segment(
+        self: &Rc<Self>,
+        store_set: StoreSet,
+    ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
+        let created = self.create_segment(store_set, Reserve::None).await;
+        let is_pinned = created.as_ref().is_err_and(|failed| failed.error == StoreError::NoDevice);
+        let is_spare = |state: &State<_>| !state.full && matches!(state.preallocated, Preallocated::Ready(_));
+        if !is_pinned || !is_spare(&self.state.borrow()) {
+            return created;
+        }
+        let unused =
+            std::mem::replace(&mut self.state.borrow_mut().preallocated, Preallocated::Missing).ready();
+        if let Some(unused) = unused {
+            // If the deletion fails, the sweep finds the segment.
+            let _ = self.segments.delete(unused.segment, self.epoch).await;
+        }
+        let created = self.create_segment(store_set, Reserve::None).await;
+        if created.is_err() {
+            self.preallocate();
+        }
+        created
     }
 
     /// Deletes a segment that is not part of the log, in the background.

@@ -127,6 +127,13 @@ impl Planner {
         }
     }
 
+    /// Adds a store on `node` to the first copyset, as a failure domain of its own. Each such store needs its own device.
+    pub fn add_device_replica(&self, node: usize) {
+        let number = self.add_spare(node);
+        self.change_stores(StoreSet::single(number), |store| store.domain = 32 + number);
+        self.change(|layout| layout.copysets[0] = layout.copysets[0].with(StoreSet::single(number)));
+    }
+
     /// Makes the first `count` nodes the only copyset.
     pub fn set_replica_count(&self, count: usize) {
         self.set_copysets(&[Vec::from_iter(0..count)]);

@@ -251,3 +251,26 @@ fn store_that_is_short_of_space_gets_no_data_by_compaction() {
         assert!(only_on_a.len() as u64 >= COLD_BLOCKS, "only {only_on_a:?} are left to the rebuild");
     });
 }
+
+/// After some writes, the preallocated segment of the log has a replica on the third device, which pins that device.
+#[test]
+fn an_idle_log_gains_a_replica_on_the_last_device_of_its_node() {
+    for blocks in (0..48).step_by(3) {
+        script_on(Size { devices: 3, ..THREE_NODES }, 1, as_on_a_node, move |cluster| async move {
+            cluster.planner().set_min_replicas(1);
+            cluster.planner().set_replica_count(1);
+            cluster.planner().add_device_replica(0);
+            let lane = cluster.create_planned().await;
+            for block in 0..blocks {
+                write(&lane, block % 4, 7).await.unwrap();
+            }
+            cluster.sleep(SHORT).await;
+            cluster.planner().add_device_replica(0);
+            lane.await_layout().await;
+            // Only one pass, because the markers of many checkpoints would fill the small segment, and roll the log.
+            lane.rebuild(|_, _| {}).await.unwrap();
+            lane.update_status().await;
+            assert_eq!(lane.replication_status().replicas_min, 3, "after {blocks} writes");
+        });
+    }
+}
