@@ -42,8 +42,8 @@ enum Step {
     Next(Option<Queued>),
     /// Reject these operations for lack of space.
     Reject(Vec<Queued>),
-    /// Create a segment from the reserve, for a marker or a queued operation that consumes no space.
-    Reserved(Reserve),
+    /// Create the next segment. Only a marker or an operation that consumes no space may use a part of the reserve.
+    Preallocate(Reserve),
     /// The preallocated segment is on a failed device that the current segment does not use.
     ReplacePreallocated,
     /// Nothing can be sent now.
@@ -130,7 +130,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let step = self.step();
             let ids = match step {
                 Step::Wait => return progressed,
-                Step::Reserved(reserve) => {
+                Step::Preallocate(reserve) => {
                     self.preallocate_from(reserve);
                     return progressed;
                 }
@@ -218,8 +218,12 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let roll_request = state.queue.pop_front_if(|queued| matches!(queued.item, Item::Roll));
             return Step::Next(roll_request);
         }
-        if matches!(state.preallocated, Preallocated::Creating(_)) || !state.full {
+        if matches!(state.preallocated, Preallocated::Creating(_)) {
             return Step::Wait;
+        }
+        if !state.full {
+            // The log has given up its preallocated segment for a wider one, which it did not get.
+            return Step::Preallocate(Reserve::None);
         }
         // Operations that consume no space continue in a segment from the reserve, until that is exhausted. They
         // must leave enough for the checkpoint, without which they free nothing.
@@ -229,7 +233,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let reserve =
             if is_marker && !self.config.planted.commit_before_marker() { Reserve::Log } else { Reserve::Gc };
         let is_exhausted = state.exhausted.take() >= Some(reserve);
-        if is_exhausted || !has_share { reject(&mut state) } else { Step::Reserved(reserve) }
+        if is_exhausted || !has_share { reject(&mut state) } else { Step::Preallocate(reserve) }
     }
 
     /// Returns the bytes that operations may still take in the current segment, and in the tail. A switch writes the

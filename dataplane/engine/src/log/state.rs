@@ -126,7 +126,7 @@ impl<K: Chunk> OpenSegment<K> {
 
 /// The state of the preallocated segment.
 pub(super) enum Preallocated<K> {
-    /// No segment exists or is being created: the last attempt failed.
+    /// No segment exists or is being created: the last attempt failed, or the log has given the segment up.
     Missing,
     /// A segment is being created; holds the attempt number.
     Creating(u64),

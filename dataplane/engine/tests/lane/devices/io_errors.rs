@@ -183,8 +183,9 @@ fn run(seed: u64, disks: usize, replicas: usize, marks: &mut Marks) -> Result<u6
 ///   was unreadable.
 /// * `0x59a7_99f8_1794`: it delayed a read of the takeover, with the same result.
 /// * `0x59aa_55fc_cddb`: it delayed the creation of a replica that recovery rebuilt, and the retry found its ID taken.
-const REGRESSION_SEEDS: [u64; 12] =
-    [17, 18, 26, 33, 36, 39, 42, 44, 148, 187, 0x59a7_99f8_1794, 0x59aa_55fc_cddb];
+/// * `0x5a34_0f5a_0f15`: the log gave up its preallocated segment for a wider one, discarded that too, and waited for ever.
+const REGRESSION_SEEDS: [u64; 13] =
+    [17, 18, 26, 33, 36, 39, 42, 44, 148, 187, 0x59a7_99f8_1794, 0x59aa_55fc_cddb, 0x5a34_0f5a_0f15];
 
 /// Regression seeds with one replica, in which recovery misidentified the end of the log and truncated
 /// acknowledged writes.
