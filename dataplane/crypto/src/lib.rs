@@ -4,5 +4,6 @@ pub mod agreement;
 pub mod dh;
 pub mod dhchap;
 pub mod interchange;
+pub mod signing;
 pub mod wrap;
 pub mod xts;
