@@ -84,6 +84,9 @@ pub use model::export::chap::{
 };
 pub use model::export::host::{HOSTS_MAX, Host};
 pub use model::export::provenance::Provenance;
+pub use model::export::share::{
+    LeaseStep, LeaseTerms, MemberKey, SHARE_LEASE_MS, SHARE_MEMBERS_MAX, Share, ShareLease, ShareStep,
+};
 pub use model::export::target::{
     ANA_GROUP_ID_MAX, Access, AnaState, LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, SERIAL_CHARS,
     ScsiPortIds, TARGETS_MAX, Target,

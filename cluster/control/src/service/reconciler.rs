@@ -427,6 +427,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::GroupPreferenceChanged { .. }
             | Event::HostLocated { .. }
             | Event::SafeguardChanged
+            | Event::ShareChanged
             | Event::TargetPrefixChanged
             | Event::TemporariesChanged
             | Event::UsageReported { .. }

@@ -11,7 +11,7 @@ use super::peer::Peers;
 use super::reconciler::RETRY_INTERVAL;
 use super::replica::Replica;
 use ashlar_env::Env;
-use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, NvmeSecurityAction, State, Target};
+use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, NvmeSecurityAction, ShareStep, State, Target};
 
 /// How long a gateway may take to confirm a revocation or to lose its incarnation.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,7 +27,7 @@ impl Revocation {
     pub fn of(state: &State, action: &Action) -> Option<Self> {
         let volumes_of = |target: &Target| target.namespaces.values().copied().collect::<Vec<_>>();
         let volumes: Vec<_> = match action {
-            Action::DetachVolume { volume, .. } => {
+            Action::DetachVolume { volume, .. } | Action::Share { volume, step: ShareStep::Deny, .. } => {
                 state.catalog().volume(volume).map(|it| it.id).into_iter().collect()
             }
             // The attachment of a snapshot is log-structured.

@@ -8,6 +8,7 @@ mod attachments;
 mod auth;
 mod host;
 mod port;
+pub(crate) mod share;
 pub(crate) mod target;
 
 use std::collections::BTreeSet;
@@ -22,7 +23,7 @@ use crate::model::export::chap::check_chap;
 use crate::model::qos::check_limits;
 use crate::{
     Action, AnaState, ApiErrorKind, Event, Host, Map, NAMESPACES_PER_TARGET_MAX, Name, NodeId, ProjectName,
-    Reason, SERIAL_CHARS, TARGETS_MAX, Target, VolumeId,
+    Reason, SERIAL_CHARS, Share, TARGETS_MAX, Target, VolumeId,
 };
 
 /// Maximum number of SCSI target ports of a cluster. Reservations identify ports by a 16-bit relative
@@ -40,6 +41,7 @@ pub struct Exports {
     portals: Map<u16, SocketAddr>,
     /// The node of each portal group.
     portal_nodes: Map<u16, NodeId>,
+    shares: Map<VolumeId, Share>,
     index: Index,
 }
 
@@ -64,6 +66,8 @@ struct Index {
     projects: Map<ProjectName, (u64, u64)>,
     /// The number of attached volumes and allowed hosts in the targets of each such project.
     project_links: Map<ProjectName, usize>,
+    /// The number of memberships in shares that the hosts of each such project have.
+    project_members: Map<ProjectName, usize>,
 }
 
 impl Index {
@@ -115,6 +119,12 @@ impl Index {
         }
     }
 
+    fn share_member(&mut self, host: &Name, present: bool) {
+        if let Some(project) = ProjectName::of(host.as_str()) {
+            self.project_members.update(project, |members| count(members, 1, present));
+        }
+    }
+
     fn host(&mut self, host: &Host, present: bool) {
         let (nqn, iqn) = (host.nqn.clone().map(String::from), host.iqn.clone().map(String::from));
         for key in [nqn, iqn, Some(host.id.to_string())].into_iter().flatten() {
@@ -138,11 +148,16 @@ impl Exports {
         deleted_targets: Map<Name, DeletedTarget>,
         portals: Map<u16, SocketAddr>,
         portal_nodes: Map<u16, NodeId>,
+        shares: Map<VolumeId, Share>,
     ) -> Self {
         let mut index = Index::default();
         targets.values().for_each(|target| index.target(target, true));
         hosts.values().for_each(|host| index.host(host, true));
-        Self { targets, hosts, discovery_generation, deleted_targets, portals, portal_nodes, index }
+        shares
+            .values()
+            .flat_map(|share| share.members.keys())
+            .for_each(|host| index.share_member(host, true));
+        Self { targets, hosts, discovery_generation, deleted_targets, portals, portal_nodes, shares, index }
     }
 
     /// Returns all targets by name.
@@ -167,6 +182,7 @@ impl Exports {
         targets as usize * record_bytes::TARGET
             + hosts as usize * record_bytes::HOST
             + links * record_bytes::LINK
+            + self.index.project_members.get(project).copied().unwrap_or(0) * record_bytes::SHARE_MEMBER
     }
 
     /// Returns the number of targets that can still be created.

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use super::State;
 use super::audit::Audit;
 use crate::LaneUpdate;
+use crate::exports::Exports;
+use crate::exports::share::ShareContext;
 use crate::model::event::Outcome;
 use crate::{
     Action, ApiError, ApiErrorKind, Change, Command, Event, JoinToken, LANE_REPORTS_MAX, LaneReport, NodeId,
@@ -200,6 +202,11 @@ impl State {
         if let Ok(events) = &mut outcome {
             self.replace_abandoned_nodes(events);
             self.follow_operations(events, time_ms);
+            if !self.exports.shares().is_empty() {
+                let ended =
+                    self.with_shares(time_ms, |exports, context| exports.follow_deletions(context, events));
+                events.extend(ended);
+            }
             self.applied += 1;
             self.advance_revision(events);
         }
@@ -403,6 +410,9 @@ impl State {
             }
             Action::ClearChap { host } => self.exports.clear_chap(host),
             Action::NvmeSecurity { step } => self.exports.apply_nvme_security(step),
+            Action::Share { volume, host, step } => self.with_shares(time_ms, |exports, context| {
+                exports.change_share(context, context.catalog.find_volume(volume)?, host, step)
+            }),
 
             // Features that have their own commands and reports.
             Action::Backup(action) => self.apply_backup(action, time_ms),
@@ -463,6 +473,14 @@ impl State {
                 self.lanes.update(&mut self.catalog, *group, *lane, update)
             }
         }
+    }
+
+    fn with_shares<T>(&mut self, time_ms: u64, rule: impl FnOnce(&mut Exports, &ShareContext<'_>) -> T) -> T {
+        let prefix = &self.target_prefix();
+        rule(
+            &mut self.exports,
+            &ShareContext { catalog: &self.catalog, applied: self.applied, prefix, time_ms },
+        )
     }
 
     fn set_target_prefix(&mut self, prefix: &TargetPrefix) -> Vec<Event> {

@@ -212,6 +212,7 @@ impl State {
         self.mirrors.check()?;
         self.imports.check(&self.catalog, &self.exports)?;
         self.exports.check_hosts()?;
+        self.exports.check_shares()?;
         self.check_master_keys()?;
         self.catalog.check_schedules()?;
         self.event_log.check()?;

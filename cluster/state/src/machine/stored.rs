@@ -82,6 +82,8 @@ pub(super) struct StoredState {
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     portal_nodes: Map<u16, NodeId>,
     #[serde(default, skip_serializing_if = "Map::is_empty")]
+    shares: Map<VolumeId, crate::Share>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
     tokens: Map<Name, ApiToken>,
     #[serde(default, skip_serializing_if = "Projects::is_unused")]
     projects: Projects,
@@ -153,6 +155,7 @@ impl StoredState {
             deleted_targets: exports.deleted_targets().clone(),
             portals: exports.portals().clone(),
             portal_nodes: exports.portal_nodes().clone(),
+            shares: exports.shares().clone(),
             tokens: tokens.all().clone(),
             projects: projects.clone(),
             join_tokens: membership.join_tokens().clone(),
@@ -196,6 +199,7 @@ impl StoredState {
                 self.deleted_targets,
                 self.portals,
                 self.portal_nodes,
+                self.shares,
             ),
             imports: self.imports,
             mirrors: self.mirrors,

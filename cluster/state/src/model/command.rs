@@ -390,6 +390,15 @@ pub enum Action {
         /// What to do.
         step: crate::TemporariesStep,
     },
+    /// Change the members or the lease of a share.
+    Share {
+        /// The volume.
+        volume: VolumeName,
+        /// The host that the step is about, or that takes it.
+        host: Name,
+        /// What to do.
+        step: crate::ShareStep,
+    },
     /// Change a remote, or the mirror of a group.
     Mirror(crate::MirrorAction),
     /// Manage the master keys.

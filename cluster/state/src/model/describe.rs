@@ -29,6 +29,7 @@ impl Action {
             Action::DetachSnapshot { target, from } => format!("detach {from} from target {target}"),
             Action::DeleteGroup { group, .. } => format!("delete group {group}"),
             Action::Temporaries { tag, step, .. } => step.describe(tag),
+            Action::Share { volume, host, step } => step.describe(volume, host),
             Action::AttachVolume { target, volume, .. } => {
                 format!("attach volume {volume} to target {target}")
             }
@@ -148,6 +149,7 @@ impl Action {
             Action::DetachSnapshot { .. } => "detach_snapshot",
             Action::DeleteGroup { .. } => "delete_group",
             Action::Temporaries { .. } => "temporaries",
+            Action::Share { .. } => "share",
             Action::AttachVolume { .. } => "attach_volume",
             Action::Recovery(step) => step.label(),
             Action::NvmeSecurity { step } => step.label(),

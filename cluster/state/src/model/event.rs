@@ -143,6 +143,8 @@ pub enum Event {
     },
     /// A set of temporary objects has begun, was renewed, or has ended.
     TemporariesChanged,
+    /// The members or the lease of a share have changed.
+    ShareChanged,
     /// An import has begun, has a new session, or was suspended.
     ImportChanged {
         /// The group, which need not exist.

@@ -161,6 +161,7 @@ impl Tenancy<'_> {
             Action::DenyHost { target, host: other } | Action::SetAnaState { target, group: other, .. } => {
                 own(other).and_then(|()| own_target(target))
             }
+            Action::Share { volume, host, .. } => own(&volume.group()).and(own(host)),
             Action::CreateHost(new) => own(&new.name),
             Action::ClearChap { host }
             | Action::DeleteHost { host }
@@ -278,6 +279,9 @@ impl Tenancy<'_> {
             };
             catalog.dependencies(name).into_keys().filter(is_foreign).for_each(|other| link(other.as_str()));
             for volume in catalog.volumes_of(name) {
+                let members =
+                    exports.shares().get(&volume.id).into_iter().flat_map(|share| share.members.keys());
+                members.for_each(|host| link(host.as_str()));
                 let former_source =
                     volume.flattened_from.as_deref().and_then(|source| source.split_once('@'));
                 let former_source = former_source.and_then(|(group, _)| Name::parse(group).ok());

@@ -56,6 +56,7 @@ impl<'a> Tenancy<'a> {
             Action::AttachSnapshot { from, .. } => from.snapshot.group.clone(),
             Action::CreateTarget(new) => new.name.clone(),
             Action::CreateHost(new) => new.name.clone(),
+            Action::Share { host, .. } => host.clone(),
             Action::AllowHosts { target, .. } | Action::AttachVolume { target, .. } => target.clone(),
             Action::JoinDedupDomain { group, .. } | Action::SetGroupLabels { group, .. } => group.clone(),
             Action::RenameGroup { group, to } => return self.check_transfer(group, to),
@@ -228,6 +229,11 @@ impl<'a> Tenancy<'a> {
                 })
             }
             Action::AttachSnapshot { .. } => record_bytes::LINK,
+            Action::Share { volume, host, step: crate::ShareStep::Allow(_) } => {
+                let is_new =
+                    catalog.volume(volume).is_some_and(|it| self.exports.find_member(it.id, host).is_err());
+                usize::from(is_new) * record_bytes::SHARE_MEMBER
+            }
             Action::AttachVolume { target, volume, .. } => {
                 let both = targets.get(target).zip(catalog.volume(volume));
                 both.filter(|(target, volume)| target.nsid_of(volume.id).is_none())

@@ -411,7 +411,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.catalog().volumes()[volume].reservation.as_ref().unwrap().generation == *generation
         }
         Event::TargetDeleted { target: name, .. } => target(name).is_none(),
-        Event::TemporariesChanged => true,
+        Event::TemporariesChanged | Event::ShareChanged => true,
         Event::BackupsChanged | Event::MirrorChanged | Event::MasterKeysChanged | Event::RotationChanged => {
             true
         }

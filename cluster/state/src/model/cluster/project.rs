@@ -34,6 +34,8 @@ pub(crate) mod record_bytes {
     pub const HOST: usize = 1536;
     /// Each attached volume and each allowed host of each target.
     pub const LINK: usize = 160;
+    /// Each member of each share, with a lease.
+    pub const SHARE_MEMBER: usize = 4 * LINK;
 }
 
 /// The limits of the objects whose names start with the name of a project and a dot.

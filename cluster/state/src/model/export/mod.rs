@@ -3,4 +3,5 @@
 pub(crate) mod chap;
 pub(crate) mod host;
 pub(crate) mod provenance;
+pub(crate) mod share;
 pub(crate) mod target;

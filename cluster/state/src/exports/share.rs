@@ -1,0 +1,342 @@
+//! Rules for the members and the leases of shares.
+//!
+//! The lease and its target begin and end in one step. Suppose that A serves a share, and that B acquires the lease. The same
+//! step deletes the target of A. If A was only paused, its later writes therefore reach no volume.
+
+use std::collections::BTreeSet;
+
+use uuid::Uuid;
+
+use super::Exports;
+use crate::catalog::Catalog;
+use crate::error::ensure;
+use crate::model::event::Outcome;
+use crate::{
+    ApiErrorKind, Event, LeaseStep, LeaseTerms, Map, MemberKey, Name, NewTarget, Reason, SHARE_LEASE_MS,
+    SHARE_MEMBERS_MAX, Share, ShareLease, ShareStep, TargetPrefix, Temporaries, Volume, VolumeId,
+};
+
+/// What the rules of a share need from the other domains.
+pub(crate) struct ShareContext<'a> {
+    pub catalog: &'a Catalog,
+    /// The number of commands applied so far.
+    pub applied: u64,
+    pub prefix: &'a TargetPrefix,
+    pub time_ms: u64,
+}
+
+fn conflict(cause: impl Into<String>) -> Reason {
+    Reason::new(ApiErrorKind::Conflict, cause)
+}
+
+impl Exports {
+    /// Returns all shares, by their volumes.
+    pub fn shares(&self) -> &Map<VolumeId, Share> {
+        &self.shares
+    }
+
+    /// Returns the share of `volume` and the key of its member `host`.
+    ///
+    /// # Errors
+    /// If `host` is not a member.
+    pub fn find_member(&self, volume: VolumeId, host: &Name) -> Result<(&Share, MemberKey), Reason> {
+        let found = self.shares.get(&volume).and_then(|share| Some((share, *share.members.get(host)?)));
+        found.ok_or_else(|| {
+            Reason::new(ApiErrorKind::NotFound, "the host is not a member of the share")
+                .hint("ashlar share list")
+        })
+    }
+
+    pub(crate) fn change_share(
+        &mut self,
+        context: &ShareContext<'_>,
+        volume: &Volume,
+        host: &Name,
+        step: &ShareStep,
+    ) -> Outcome {
+        match step {
+            ShareStep::Allow(key) => self.allow_member(context, volume, host, *key),
+            ShareStep::Deny => Ok(self.deny_member(context, volume.id, host)),
+            ShareStep::Lease { version, step, target_id } => {
+                if self.find_member(volume.id, host)?.0.version != *version {
+                    return Err(conflict("the lease has changed meanwhile").hint("read the share again"));
+                }
+                self.change_lease(context, volume, host, step, *target_id)
+            }
+        }
+    }
+
+    fn allow_member(
+        &mut self,
+        context: &ShareContext<'_>,
+        volume: &Volume,
+        host: &Name,
+        key: MemberKey,
+    ) -> Outcome {
+        self.find_host(host)?;
+        if volume.read_only {
+            return Err(conflict("the volume is read-only, and an NFS server must record its clients on it")
+                .hint("share a writable clone, and mount it read-only"));
+        }
+        let members = self.shares.get(&volume.id).map(|share| &share.members);
+        match members.and_then(|members| members.get(host)) {
+            Some(present) if *present == key => return Ok(Vec::new()),
+            None if members.is_some_and(|members| members.len() >= SHARE_MEMBERS_MAX) => {
+                let cause = format!("the share has reached the limit of {SHARE_MEMBERS_MAX} members");
+                return Err(
+                    Reason::new(ApiErrorKind::Limit, cause).hint("deny the hosts that no longer exist")
+                );
+            }
+            _ => {}
+        }
+        // The holder of an earlier key loses its lease.
+        let mut events = self.deny_member(context, volume.id, host);
+        if !self.shares.contains_key(&volume.id) {
+            self.shares
+                .insert(volume.id, Share { members: Map::default(), version: context.applied, lease: None });
+        }
+        self.share_mut(volume.id).members.insert(host.clone(), key);
+        self.index.share_member(host, true);
+        events.push(Event::ShareChanged);
+        Ok(events)
+    }
+
+    fn deny_member(&mut self, context: &ShareContext<'_>, volume: VolumeId, host: &Name) -> Vec<Event> {
+        let Ok((share, _)) = self.find_member(volume, host) else { return Vec::new() };
+        let remaining = share.lease.clone().filter(|lease| lease.host != *host);
+        let events = self.set_lease(context, volume, remaining);
+        self.share_mut(volume).members.remove(host);
+        self.index.share_member(host, false);
+        if self.shares[&volume].members.is_empty() {
+            self.shares.remove(&volume);
+        }
+        events
+    }
+
+    fn change_lease(
+        &mut self,
+        context: &ShareContext<'_>,
+        volume: &Volume,
+        host: &Name,
+        step: &LeaseStep,
+        target_id: Uuid,
+    ) -> Outcome {
+        let (mut events, present) = (Vec::new(), self.shares[&volume.id].lease.clone());
+        let next = match (step, present.clone()) {
+            (LeaseStep::Challenge, lease) => lease.map(|lease| ShareLease { is_challenged: true, ..lease }),
+            (LeaseStep::Renew, Some(lease)) if lease.host == *host => {
+                Some(ShareLease { is_challenged: false, ..lease })
+            }
+            (LeaseStep::Release, Some(lease)) if lease.host == *host => None,
+            (LeaseStep::Renew | LeaseStep::Release, _) => {
+                return Err(conflict("the host does not hold the lease"));
+            }
+            (LeaseStep::Acquire(_), Some(lease)) if !lease.is_challenged => {
+                return Err(conflict(format!(
+                    "host {} holds the lease, and nobody has challenged it",
+                    lease.host
+                )));
+            }
+            (LeaseStep::Acquire(terms), _) => {
+                events = self.create_lease_target(context, volume, terms, target_id)?;
+                Some(ShareLease { host: host.clone(), terms: terms.clone(), is_challenged: false })
+            }
+        };
+        if next != present || !events.is_empty() {
+            events.extend(self.set_lease(context, volume.id, next));
+        }
+        Ok(events)
+    }
+
+    /// Creates the target of a new lease. The target gets its volume and its host only after all gateways have confirmed
+    /// that the previous target is gone.
+    fn create_lease_target(
+        &mut self,
+        context: &ShareContext<'_>,
+        volume: &Volume,
+        terms: &LeaseTerms,
+        id: Uuid,
+    ) -> Outcome {
+        let invalid = |cause: String| Err(Reason::new(ApiErrorKind::Invalid, cause));
+        // A member may have no more than a viewer's token, so it must not take a name that others could want.
+        let start =
+            format!("{}exclusive-{}-", Temporaries::tag_prefix(&volume.group()), volume.id.0.simple());
+        if !terms.target.as_str().starts_with(&start) {
+            return invalid(format!("the name of the target must start with {start}"));
+        }
+        let lease = self.shares[&volume.id].lease.as_ref();
+        if self.deleted_targets.contains_key(&terms.target)
+            || lease.is_some_and(|it| it.terms.target == terms.target)
+        {
+            return invalid("the name of the target has been used before".into());
+        }
+        if !SHARE_LEASE_MS.contains(&terms.duration_ms) {
+            let (min, max) = SHARE_LEASE_MS.into_inner();
+            return invalid(format!("a lease must last from {min} to {max} ms"));
+        }
+        super::check_ports(self.targets.len() + 1, self.portals.len())?;
+        let new = NewTarget {
+            id,
+            name: terms.target.clone(),
+            nqn: None,
+            iqn: None,
+            listen: BTreeSet::new(),
+            any_host: false,
+            read_only: false,
+        };
+        self.create_target(&new, context.prefix, context.time_ms)
+    }
+
+    /// Replaces the lease and advances the version. Deletes the target of a lease that ends.
+    fn set_lease(
+        &mut self,
+        context: &ShareContext<'_>,
+        volume: VolumeId,
+        lease: Option<ShareLease>,
+    ) -> Vec<Event> {
+        let share = self.share_mut(volume);
+        share.version = context.applied.max(share.version + 1);
+        let ended = std::mem::replace(&mut share.lease, lease).map(|lease| lease.terms.target);
+        let ended = ended.filter(|target| share.lease.as_ref().is_none_or(|it| it.terms.target != *target));
+        // An operator may have deleted the target already.
+        let deleted =
+            ended.and_then(|it| self.delete_target(context.catalog, context.applied, &it, true).ok());
+        deleted.into_iter().flatten().chain([Event::ShareChanged]).collect()
+    }
+
+    fn share_mut(&mut self, volume: VolumeId) -> &mut Share {
+        self.shares.get_mut(&volume).expect("the caller checked that it exists")
+    }
+
+    /// Ends the memberships of the hosts and the volumes that `events` have deleted. Returns the further events.
+    pub(crate) fn follow_deletions(&mut self, context: &ShareContext<'_>, events: &[Event]) -> Vec<Event> {
+        let mut ended = Vec::new();
+        for event in events {
+            match event {
+                Event::HostDeleted { host } => ended.extend(self.shares.keys().map(|id| (*id, host.clone()))),
+                Event::VolumeDeleted { volume, .. } => {
+                    let members =
+                        self.shares.get(&volume.id).into_iter().flat_map(|share| share.members.keys());
+                    ended.extend(members.map(|host| (volume.id, host.clone())));
+                }
+                _ => {}
+            }
+        }
+        ended.into_iter().flat_map(|(volume, host)| self.deny_member(context, volume, &host)).collect()
+    }
+
+    /// Checks that each share has members, and that its server is one of them.
+    pub(crate) fn check_shares(&self) -> Result<(), String> {
+        for (volume, Share { members, lease, .. }) in &self.shares {
+            let is_valid = (1..=SHARE_MEMBERS_MAX).contains(&members.len())
+                && members.keys().all(|host| self.hosts.contains_key(host))
+                && lease.as_ref().is_none_or(|lease| members.contains_key(&lease.host));
+            ensure(is_valid, || format!("the share of volume {volume} has invalid members"))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::*;
+    use crate::*;
+
+    const VOLUME: Uuid = Uuid::from_u128(0x5a);
+
+    fn change(host: &str, step: ShareStep) -> Action {
+        Action::Share { volume: VolumeName::parse("files").unwrap(), host: name(host), step }
+    }
+
+    /// Returns a state in which the hosts `a` and `b` are members of the share `files`, and `c` is not.
+    fn shared() -> State {
+        let mut state = State::default();
+        let thin = NewVolume::thin(VolumeId(VOLUME), VolumeName::parse("files").unwrap());
+        let volume = NewVolume { backing: Backing::Memory, size_bytes: Some(1 << 20), ..thin };
+        run(&mut state, [Action::CreateVolume(volume)]);
+        run(&mut state, ["a", "b", "c"].map(|host| Action::CreateHost(new_host(host))));
+        run(&mut state, ["a", "b"].map(|host| change(host, ShareStep::Allow(MemberKey([1; 32])))));
+        state
+    }
+
+    fn share(state: &State) -> &Share {
+        &state.exports().shares()[&VolumeId(VOLUME)]
+    }
+
+    fn acquire(nonce: u8) -> LeaseStep {
+        let target = name(&format!("exclusive-{}-{nonce}", VOLUME.simple()));
+        LeaseStep::Acquire(LeaseTerms { target, address: ([192, 0, 2, 1], 7100).into(), duration_ms: 4000 })
+    }
+
+    fn step_at(state: &mut State, version: u64, host: &str, step: LeaseStep) -> Result<(), ApiErrorKind> {
+        let (before, target_id) = (state.clone(), Uuid::from_u64_pair(state.applied(), 1));
+        let result = state.apply(&command(change(host, ShareStep::Lease { version, step, target_id })));
+        assert!(result.is_ok() || *state == before);
+        result.map(drop).map_err(|error| error.kind)
+    }
+
+    fn step(state: &mut State, host: &str, step: LeaseStep) -> Result<(), ApiErrorKind> {
+        step_at(state, share(state).version, host, step)
+    }
+
+    fn targets(state: &State) -> Vec<&str> {
+        state.exports().targets().keys().filter_map(|name| name.as_str().rsplit('-').next()).collect()
+    }
+
+    #[test]
+    fn only_a_challenge_that_stands_lets_another_member_fence_the_server() {
+        let state = &mut shared();
+        assert_eq!(step(state, "c", acquire(1)), Err(ApiErrorKind::NotFound));
+        step(state, "a", acquire(1)).unwrap();
+        for refused in [acquire(2), LeaseStep::Renew, LeaseStep::Release] {
+            assert_eq!(step(state, "b", refused), Err(ApiErrorKind::Conflict));
+        }
+        step(state, "b", LeaseStep::Challenge).unwrap();
+        let first_challenge = share(state).version;
+        step(state, "a", LeaseStep::Renew).unwrap();
+        step(state, "b", LeaseStep::Challenge).unwrap();
+        // The time for which the first challenge has stood must not count for the second.
+        assert_eq!(step_at(state, first_challenge, "b", acquire(2)), Err(ApiErrorKind::Conflict));
+        assert_eq!(step(state, "b", acquire(1)), Err(ApiErrorKind::Invalid));
+        assert_eq!(targets(state), ["1"]);
+        step(state, "b", acquire(2)).unwrap();
+        assert_eq!(targets(state), ["2"]);
+        assert_eq!(step(state, "a", LeaseStep::Renew), Err(ApiErrorKind::Conflict));
+        assert_eq!(State::decode(&state.encode()).unwrap(), *state);
+    }
+
+    #[test]
+    fn a_lease_and_its_target_end_with_the_membership() {
+        let volume = VolumeName::parse("files").unwrap();
+        for end in [
+            change("a", ShareStep::Deny),
+            change("a", ShareStep::Allow(MemberKey([2; 32]))),
+            Action::DeleteHost { host: name("a") },
+            Action::DeleteVolume { volume },
+        ] {
+            let state = &mut shared();
+            step(state, "a", acquire(1)).unwrap();
+            run(state, [end.clone()]);
+            assert!(state.exports().shares().values().all(|share| share.lease.is_none()), "{end:?}");
+            assert_eq!(targets(state), [""; 0], "{end:?}");
+        }
+    }
+
+    #[test]
+    fn a_step_from_an_earlier_life_of_a_share_is_refused() {
+        let state = &mut shared();
+        let earlier = share(state).version;
+        run(state, ["a", "b"].map(|host| change(host, ShareStep::Deny)));
+        assert!(state.exports().shares().is_empty());
+        run(state, [change("a", ShareStep::Allow(MemberKey([1; 32])))]);
+        assert_eq!(step_at(state, earlier, "a", acquire(1)), Err(ApiErrorKind::Conflict));
+    }
+
+    #[test]
+    fn a_member_cannot_name_its_target_freely() {
+        let LeaseStep::Acquire(terms) = acquire(1) else { unreachable!() };
+        let foreign = LeaseStep::Acquire(LeaseTerms { target: name("acme.db"), ..terms });
+        assert_eq!(step(&mut shared(), "a", foreign), Err(ApiErrorKind::Invalid));
+    }
+}
