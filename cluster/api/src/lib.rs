@@ -16,6 +16,7 @@ mod redundancy;
 mod requests;
 mod scrub;
 mod security;
+mod shares;
 mod space;
 mod storage;
 pub mod timeout;
@@ -74,6 +75,10 @@ pub use security::projects::{
 };
 pub use security::rotation::{
     CaBundleView, CaPhase, CaStep, NodeKeyView, RotateCaRequest, RotationView, issuer_header,
+};
+pub use shares::{
+    AllowMemberRequest, MemberCommand, MemberRequest, ShareList, ShareMemberView, ShareServerView,
+    ShareSummary, ShareView,
 };
 pub use space::{DedupDomainView, LastKnownSpaceView, SpaceView, usable_bytes};
 pub use storage::{

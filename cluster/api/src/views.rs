@@ -72,6 +72,9 @@ pub struct StatusView {
     /// The dedup domains, in the order of their names.
     #[serde(default)]
     pub dedup_domains: Vec<super::DedupDomainView>,
+    /// The first 20 shares with their servers; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shares: Vec<crate::ShareSummary>,
     /// Scrub progress over all groups; absent if scrubbing is disabled or there is nothing to scrub.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<ScrubView>,
@@ -157,6 +160,9 @@ pub struct CountsView {
     pub targets: u64,
     /// Hosts.
     pub hosts: u64,
+    /// Volumes that machines may mount as shares.
+    #[serde(default)]
+    pub shares: u64,
     /// Transport connections of hosts.
     pub connections: u64,
     /// Controllers (NVMe) of hosts, discovery controllers included.

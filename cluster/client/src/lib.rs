@@ -14,6 +14,7 @@ mod objects;
 mod projects;
 mod safeguards;
 mod schedules;
+mod shares;
 pub mod tls;
 mod trust;
 

@@ -14,6 +14,7 @@ import {
   link,
   loaded,
   note,
+  objectLink,
   problemsFirst,
   table,
 } from "../widgets.js";
@@ -143,7 +144,18 @@ function projectSummary(status, own) {
     h("div.tiles", {}, left, health, charge, volumes),
     status.data && findingCard(status.data),
     card("Objects", limits),
+    status.data && shareCard(status.data),
   ];
+}
+
+function shareCard({ shares, counts }) {
+  const columns = {
+    Share: (it) => objectLink("volumes", it.volume),
+    "Served by": (it) => (it.server ?? "nobody") + (it.is_challenged ? " (not answering)" : ""),
+    Members: (it) => it.members,
+  };
+  const more = counts.shares > shares?.length && note(`Showing the first ${shares.length} of ${counts.shares} shares.`);
+  return Boolean(shares) && card("Shares", [table(shares, columns), more]);
 }
 
 const recentEvents = () =>
@@ -167,6 +179,7 @@ export function overviewPage() {
     loaded(status, (data) => [
       summary(data, status.isStale),
       data.rebuild && card("Rebuild", backgroundWork(data)),
+      shareCard(data),
     ]),
     charts("/v1/load/history"),
     h("div.columns", {}, details),

@@ -60,7 +60,11 @@ pub const REFUSED: &[&str] = &[
     "DELETE /v1/tokens/{name}",
 ];
 
-/// Requests that succeed in this order for an operator of `acme`, each with a text that its response contains.
+/// The only change that a viewer may request. It is refused without the signature of a member, whatever the role.
+pub const SIGNED: &str =
+    r#"POST /v1/shares/$w/members/$h2/commands {"command":{"attach":{"target":"t"}},"signature":"00"}"#;
+
+/// Requests, except for [`SIGNED`], that succeed in this order for an operator of `acme`, each with a text that its response contains.
 ///
 /// `$` stands for `acme.`, `#` for the number of its check, and `~` for `acme`. The walk also replaces each of them,
 /// one at a time, by foreign values.
@@ -162,6 +166,13 @@ pub const OWN: &[(&str, &str)] = &[
     ("DELETE /v1/targets/$t2/hosts/$h2", ""),
     ("DELETE /v1/targets/$t2/volumes/$w", ""),
     ("DELETE /v1/targets/$t2?force=true", ""),
+    (
+        r#"PUT /v1/shares/$w/members/$h2 {"key":"1111111111111111111111111111111111111111111111111111111111111111"}"#,
+        "acme.h2",
+    ),
+    ("GET /v1/shares", "acme.w"),
+    (SIGNED, "signature"),
+    ("DELETE /v1/shares/$w/members/$h2", ""),
     ("DELETE /v1/hosts/$h2", ""),
     ("DELETE /v1/volumes/$w", ""),
     ("PUT /v1/groups/$v/temporaries/$tag?lifetime_seconds=600", ""),
@@ -240,6 +251,12 @@ pub const PLAIN_TEXTS: &[&str] = &[
     "type",
     // A UUID, which selects among the visible volumes.
     "GET /v1/volumes id",
+    "GET /v1/shares id",
+    "PUT /v1/shares/{volume}/members/{host} key",
+    // The control state confines the target to the names that start with the project and the volume's UUID.
+    "POST /v1/shares/{volume}/members/{host}/commands target",
+    "POST /v1/shares/{volume}/members/{host}/commands address",
+    "POST /v1/shares/{volume}/members/{host}/commands signature",
     // A node.
     "POST /v1/groups/{name}/move to",
     // A name within the group of the path.

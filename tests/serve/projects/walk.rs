@@ -7,7 +7,7 @@ use ashlar_load::client::HostOptions;
 use serde_json::Value;
 
 use super::Caller;
-use super::routes::{FAILING, OPEN, OWN, PLAIN_PATHS, PLAIN_TEXTS, REFUSED};
+use super::routes::{FAILING, OPEN, OWN, PLAIN_PATHS, PLAIN_TEXTS, REFUSED, SIGNED};
 use crate::harness::node::Host;
 use crate::protection::mirror::site::Site;
 
@@ -226,7 +226,7 @@ fn a_confined_token_reaches_only_its_project_by_every_route() {
     }
     let mut differences = Vec::new();
     for (request, _) in OWN {
-        if !request.starts_with("GET") {
+        if !request.starts_with("GET") && *request != SIGNED {
             expect(&viewer, &own(request), &[403], "has the role viewer");
         }
         for (at, place) in request.match_indices(['$', '#', '~']) {
@@ -255,6 +255,12 @@ fn a_confined_token_reaches_only_its_project_by_every_route() {
     let (after, events) = (inventory(&admin), viewer.send("GET /v1/events").1);
 
     for (request, text) in OWN {
+        if *request == SIGNED {
+            for caller in [&tenant, &viewer] {
+                expect(caller, &own(request), &[403], text);
+            }
+            continue;
+        }
         expect(&tenant, &own(request), &[200, 201, 202, 204], text);
         if request.starts_with("GET") {
             expect(&viewer, &own(request), &[200], text);

@@ -184,6 +184,11 @@ const POLICY: &[(&str, &str, Access, Confined)] = &[
     ("DELETE", "/v1/hosts/{name}/nvme-keys/dhchap", OPERATOR, Own),
     ("DELETE", "/v1/hosts/{name}/nvme-keys/tls", OPERATOR, Own),
     ("PUT", "/v1/targets/{name}/tls", OPERATOR, Own),
+    ("GET", "/v1/shares", VIEWER, Own),
+    ("PUT", "/v1/shares/{volume}/members/{host}", OPERATOR, Own),
+    ("DELETE", "/v1/shares/{volume}/members/{host}", OPERATOR, Own),
+    // The only change that a viewer can request. The handler also demands the signature of the member.
+    ("POST", "/v1/shares/{volume}/members/{host}/commands", VIEWER, Own),
     ("POST", "/v1/pairing-tokens", ADMIN, Refused),
     ("GET", "/v1/remotes", VIEWER, Refused),
     ("POST", "/v1/remotes", ADMIN, Refused),
@@ -284,6 +289,7 @@ cluster_wide! {
 }
 
 naming! {
+    api::AllowMemberRequest { ; key }
     api::AnaStateRequest { ; state }
     api::AttachVolumeRequest { volume; nsid }
     api::ChapRequest { ; chap_secret, mutual_chap_secret, chap_user }
@@ -295,6 +301,8 @@ naming! {
     }
     api::CreateHostRequest { name; nqn, iqn, chap_secret, mutual_chap_secret, chap_user, node, limits }
     api::CreateSnapshotRequest { name; }
+    // The rules of the control state confine the name of a lease's target.
+    api::MemberRequest { ; command, signature }
     api::MoveGroupRequest { ; to }
     api::NvmeKeysRequest { ; dhchap_key, dhchap_ctrl_key, dhchap_hash, dhchap_group, tls_key, compromised }
     api::RenameGroupRequest { to; }

@@ -39,6 +39,7 @@ mod protection;
 mod recovery;
 mod security;
 mod server;
+mod shares;
 mod slots;
 mod snapshots;
 mod targets;
@@ -92,6 +93,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
         (name = "operations", description = "Long-running work, such as drains, rebuilds, checks and backups"),
         (name = "targets", description = "NVMe subsystems and iSCSI targets that export volumes"),
         (name = "hosts", description = "Initiators and their credentials"),
+        (name = "shares", description = "Volumes whose file system several machines mount at once"),
         (name = "projects", description = "Tenants: name prefixes with quotas, to which tokens can be confined"),
         (name = "tokens", description = "API tokens and their roles")
     )
@@ -119,6 +121,7 @@ fn routes() -> OpenApiRouter<ControlHandle> {
         .merge(checks::routes())
         .merge(targets::routes())
         .merge(hosts::routes())
+        .merge(shares::routes())
         .merge(security::nvme::routes())
         .merge(security::master_keys::routes())
         .merge(security::projects::routes())

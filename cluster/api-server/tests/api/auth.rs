@@ -55,6 +55,8 @@ fn required_role(method: &str, path: &str) -> Option<Role> {
         (_, "tokens" | "cluster" | "disks") => Some(Role::Admin),
         (_, "groups") if path.ends_with("/salvage") => Some(Role::Admin),
         ("GET", _) => Some(Role::Viewer),
+        (_, "shares") if path.ends_with("/commands") => Some(Role::Viewer),
+        (_, "shares") => Some(Role::Operator),
         (
             _,
             "volumes" | "clones" | "groups" | "snapshots" | "targets" | "hosts" | "checks" | "operations",

@@ -311,7 +311,9 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         None => (uuid::Uuid::nil(), String::new(), 0),
     };
     let usage = state.catalog().total_usage();
+    let (shares, share_count) = ashlar_api::ShareSummary::list(state, |_| true);
     let mut view = StatusView {
+        shares,
         node: NodeView {
             id,
             name,
@@ -337,6 +339,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
             devices: state.devices().all().values().filter(|device| device.is_open()).count() as u64,
             targets: state.exports().targets().len() as u64,
             hosts: state.exports().hosts().len() as u64,
+            shares: share_count,
             connections: live.connections,
             controllers: live.controllers,
             sessions: live.sessions,

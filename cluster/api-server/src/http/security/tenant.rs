@@ -156,8 +156,10 @@ impl Tenant {
             let cause = format!("Project {name} exceeds its quota.");
             findings.push(Finding::new(&codes::space::PROJECT_OVER_QUOTA, name, cause));
         }
+        let (shares, share_count) = ashlar_api::ShareSummary::list(state, |volume| name.contains(volume));
         // Every field is listed, so that a new one needs a decision.
         StatusView {
+            shares,
             node: status.node,
             leader: status.leader,
             cluster_version: status.cluster_version,
@@ -170,6 +172,7 @@ impl Tenant {
                 targets: figure(|it| it.targets),
                 hosts: figure(|it| it.hosts),
                 devices: status.counts.devices,
+                shares: share_count,
                 ..CountsView::default()
             },
             capacity: CapacityView {

@@ -23,13 +23,12 @@ pub struct TokioEnv {
 /// Runs `task` on this thread.
 pub fn run<F: Future>(task: impl FnOnce(TokioEnv) -> F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    tokio::task::LocalSet::new().block_on(
-        &runtime,
-        task(TokioEnv {
-            start: tokio::time::Instant::now(),
-            buffers: BufPool::on_heap(PoolPlan::for_bytes(4 << 20)),
-        }),
-    )
+    let env = TokioEnv {
+        start: tokio::time::Instant::now(),
+        buffers: BufPool::on_heap(PoolPlan::for_bytes(4 << 20)),
+    };
+    // Without optimisation, each frame of the runtime has its own copies of the future, which would overflow the stack.
+    tokio::task::LocalSet::new().block_on(&runtime, Box::pin(task(env)))
 }
 
 impl Clock for TokioEnv {
