@@ -19,17 +19,18 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use super::error::CliError;
+use super::share::ShareArgs;
 use super::{Global, output};
 
 #[derive(Args, Debug)]
-struct Identity {
+pub(super) struct Identity {
     /// Name of this machine, which no other may use; by default generated and stored in the state directory
     #[arg(long, env = "ASHLAR_HOST_ID", hide_env_values = true, value_name = "ID")]
     host_id: Option<String>,
 }
 
 impl Identity {
-    fn id(&self, state_dir: &Path) -> Result<HostId, CliError> {
+    pub fn id(&self, state_dir: &Path) -> Result<HostId, CliError> {
         // A managed Docker plugin receives its unset variables as empty ones.
         let specified = self.host_id.as_deref().filter(|id| !id.is_empty());
         Ok(specified.map_or_else(|| HostId::load(state_dir), str::parse)?)
@@ -239,11 +240,16 @@ pub(super) struct DockerPlugin {
     takeover: TakeoverArgs,
     #[command(flatten)]
     host: HostArgs,
+    #[command(flatten)]
+    share: ShareArgs,
 }
 
 impl DockerPlugin {
     pub fn run(self, global: &Global) -> Result<(), CliError> {
-        let host = std::sync::Arc::new(self.host.host(&self.state_dir)?);
+        start_log("info");
+        let (cluster, host) = (global.cluster(), std::sync::Arc::new(self.host.host(&self.state_dir)?));
+        let shares =
+            self.share.shares(cluster.clone(), host.clone(), self.host.transport, &self.state_dir)?;
         let settings = Settings {
             state_dir: self.state_dir,
             prefix: self.prefix.unwrap_or_default(),
@@ -251,27 +257,26 @@ impl DockerPlugin {
             transport: self.host.transport,
             takeover_delay: self.takeover.takeover_delay,
         };
-        let plugin = Plugin::open(global.cluster(), host, settings)?;
+        let plugin = Plugin::open(cluster, host, shares, settings)?;
         run_driver(&self.socket, |listener, stop| {
             ashlar_docker::serve(plugin.into(), listener, async move { _ = stop.recv().await })
         })
     }
 }
 
-fn start_log(default_level: &str) {
+pub(super) fn start_log(default_level: &str) {
     let filter = crate::serve::log::filter(default_level);
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).log_internal_errors(false);
     lines.with_writer(io::stderr).init();
 }
 
-/// Starts the log, and runs `serve` with a listener on `socket` and a channel that SIGTERM or SIGINT closes.
+/// Runs `serve` with a listener on `socket` and a channel that SIGTERM or SIGINT closes.
 ///
 /// The socket file stays afterwards: Docker then retries during a restart, instead of forgetting the driver.
 pub(super) fn run_driver(
     socket: &Path,
     serve: impl FnOnce(UnixListener, async_channel::Receiver<()>) -> io::Result<()>,
 ) -> Result<(), CliError> {
-    start_log("info");
     let run = || {
         let (mut signals, (running, stop)) = (Signals::new([SIGTERM, SIGINT])?, async_channel::bounded(1));
         std::thread::spawn(move || signals.forever().next().map(|_| running.close()));

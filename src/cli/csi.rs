@@ -9,8 +9,9 @@ use ashlar_csi::{Controller, DEFAULT_PREFIX, Machine, Node, NodeSettings};
 use clap::{Args, ValueEnum};
 
 use super::Global;
-use super::attach::{HostArgs, run_driver};
+use super::attach::{HostArgs, run_driver, start_log};
 use super::error::CliError;
+use super::share::ShareArgs;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Mode {
@@ -58,10 +59,13 @@ pub(super) struct Csi {
     no_staging: bool,
     #[command(flatten)]
     host: HostArgs,
+    #[command(flatten)]
+    share: ShareArgs,
 }
 
 impl Csi {
     pub fn run(self, global: &Global) -> Result<(), CliError> {
+        start_log("info");
         let (cluster, segments) = (global.cluster(), Map::from_iter(self.topology));
         let kind = match self.host_keys {
             HostKeys::None => None,
@@ -86,7 +90,9 @@ impl Csi {
                 segments,
                 no_staging: self.no_staging,
             };
-            node = Some(Arc::new(Node::new(cluster, host, machine, settings)));
+            let shares =
+                self.share.shares(cluster.clone(), host.clone(), self.host.transport, &self.state_dir)?;
+            node = Some(Arc::new(Node::new(cluster, host, machine, shares, settings)));
         }
         run_driver(&self.endpoint, |listener, stop| {
             ashlar_csi::serve(controller, node, listener, async move { _ = stop.recv().await })

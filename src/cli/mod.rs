@@ -20,6 +20,7 @@ mod qos;
 mod reference;
 mod security;
 mod selector;
+mod share;
 mod snapshot;
 mod startup;
 mod status;
@@ -153,6 +154,9 @@ enum Command {
     /// Manage volumes (virtual disks)
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// Mount a volume on several machines at once, and manage who may
+    #[command(subcommand)]
+    Share(share::ShareCommand),
     /// Manage volume groups and their storage policy
     #[command(subcommand)]
     Group(group::GroupCommand),
@@ -264,7 +268,7 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         | Command::Completions(_)
         | Command::Man(_) => {}
         // A service must not change its cluster because its user has switched contexts.
-        Command::DockerPlugin(_) | Command::Csi(_) => {
+        Command::DockerPlugin(_) | Command::Csi(_) | Command::Share(share::ShareCommand::Mount(_)) => {
             protection::context::apply(&mut global, matches, false)?
         }
         _ => protection::context::apply(&mut global, matches, true)?,
@@ -292,6 +296,7 @@ fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         Command::Plan(command) => placement::plan(command, &global),
         Command::Why { name } => placement::why(&name, &global),
         Command::Volume(command) => volume::run(command, &global),
+        Command::Share(command) => share::run(command, &global),
         Command::Group(command) => group::run(command, &global),
         Command::Snapshot(command) => snapshot::run(command, &global),
         Command::Backup(command) => protection::backup::run(command, &global),

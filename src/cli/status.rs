@@ -154,6 +154,9 @@ fn table(status: &StatusView) -> String {
             ),
         );
     }
+    rows.extend(
+        (counts.shares > 0).then(|| ("Shares", super::share::status_lines(&status.shares, counts.shares))),
+    );
     rows.extend(status.rebuild.as_ref().map(|rebuild| ("Rebuild", progress(rebuild))));
     rows.extend(status.scrub.map(|scrubbed| ("Scrub", scrub(scrubbed))));
     if !node.reduced_limits.is_empty() {

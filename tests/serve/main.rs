@@ -14,4 +14,5 @@ mod projects;
 mod protection;
 mod protocols;
 mod remedies;
+mod shares;
 mod volumes;

@@ -1,6 +1,7 @@
 //! A host for tests on machines without kernel initiators.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -33,6 +34,8 @@ struct State {
     contents: BTreeMap<Uuid, Option<FileSystem>>,
     sizes: BTreeMap<Uuid, u64>,
     mounts: BTreeMap<PathBuf, Mount>,
+    /// The volume behind each proxy that has been mounted.
+    proxies: BTreeMap<SocketAddrV4, Uuid>,
     format_count: usize,
     failing: BTreeSet<String>,
 }
@@ -85,6 +88,11 @@ impl FakeHost {
     /// Returns the current mount points.
     pub fn mounts(&self) -> Vec<PathBuf> {
         self.state().mounts.keys().cloned().collect()
+    }
+
+    /// Returns the address through which a share was mounted.
+    pub fn proxy_of(&self, volume_id: Uuid) -> Option<SocketAddrV4> {
+        self.state().proxies.iter().find(|(_, id)| **id == volume_id).map(|(proxy, _)| *proxy)
     }
 
     /// Returns the number of file systems that it has created.
@@ -228,5 +236,39 @@ impl Host for FakeHost {
         let raw = Usage { total_bytes, ..Usage::default() };
         let empty = Usage { available_bytes: total_bytes, total_inodes: 1024, available_inodes: 1024, ..raw };
         Ok(if state.mounts[target].is_block { raw } else { empty })
+    }
+
+    fn check_share_client(&self) -> Result<()> {
+        self.enter("check_share_client").map(drop)
+    }
+
+    fn mount_share(
+        &self,
+        volume_id: Uuid,
+        proxy: SocketAddrV4,
+        target: &Path,
+        options: &[String],
+    ) -> Result<()> {
+        let (mut state, read_only) =
+            (self.enter("mount_share")?, options.iter().any(|option| option == "ro"));
+        state.proxies.retain(|_, id| *id != volume_id);
+        state.proxies.insert(proxy, volume_id);
+        state.add_mount(target, Mount { volume_id: Some(volume_id), is_block: false, read_only })
+    }
+
+    fn share_mounts(&self, volume_id: Uuid) -> Result<Vec<PathBuf>> {
+        let state = self.state();
+        let is_share = state.proxies.values().any(|id| *id == volume_id);
+        let mounts = state.mounts.iter().filter(|(_, mount)| is_share && mount.volume_id == Some(volume_id));
+        Ok(mounts.map(|(target, _)| target.clone()).collect())
+    }
+
+    fn is_share_in_use(&self, proxy: SocketAddrV4) -> Result<bool> {
+        let volume_id = self.state().proxies.get(&proxy).copied();
+        volume_id.map_or(Ok(false), |id| Ok(!self.share_mounts(id)?.is_empty()))
+    }
+
+    fn abort_share(&self, volume_id: Uuid) -> Result<()> {
+        self.share_mounts(volume_id)?.iter().try_for_each(|target| self.unmount(target))
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
+use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 
 use uuid::Uuid;
@@ -77,6 +78,28 @@ pub trait Host: Send + Sync {
 
     /// Returns the usage of the volume that is mounted at `target`.
     fn usage(&self, target: &Path) -> Result<Usage>;
+
+    /// Fails with [`ErrorKind::Conflict`] if the machine has no NFS client.
+    fn check_share_client(&self) -> Result<()>;
+
+    /// Creates the directory `target`, and mounts the share that `proxy` leads to. Ignores the `options` that do not suit a
+    /// share. Fails with [`ErrorKind::Exists`] if something else is mounted there.
+    fn mount_share(
+        &self,
+        volume_id: Uuid,
+        proxy: SocketAddrV4,
+        target: &Path,
+        options: &[String],
+    ) -> Result<()>;
+
+    /// Returns the mount points of a share that this process sees.
+    fn share_mounts(&self, volume_id: Uuid) -> Result<Vec<PathBuf>>;
+
+    /// Returns true while any mount namespace has the share behind `proxy`.
+    fn is_share_in_use(&self, proxy: SocketAddrV4) -> Result<bool>;
+
+    /// Fails the I/O of a share that will never have a server again, and detaches its mounts.
+    fn abort_share(&self, volume_id: Uuid) -> Result<()>;
 }
 
 /// A mounted file system or a bind-mounted device.

@@ -8,7 +8,8 @@ use std::path::Path;
 use std::str::FromStr;
 
 use ashlar_crypto::agreement::{AgreementKey, PublicValue};
-use ashlar_state::{DhchapSecret, NvmeKey, TlsSecret};
+use ashlar_crypto::signing::SigningKey;
+use ashlar_state::{DhchapSecret, MemberKey, NvmeKey, TlsSecret};
 use uuid::Uuid;
 
 use crate::keys::create_secret;
@@ -46,7 +47,10 @@ impl KeyKind {
 
 /// The long-lived secret of a machine or of a controller.
 #[derive(Clone, Debug)]
-pub struct KeySeed(AgreementKey);
+pub struct KeySeed {
+    agreement: AgreementKey,
+    signing: SigningKey,
+}
 
 impl KeySeed {
     /// Uses random text as a seed.
@@ -55,7 +59,10 @@ impl KeySeed {
             let cause = format!("it must have at least {SEED_BYTES_MIN} random characters");
             return Err(Error::new(ErrorKind::Invalid, "use the seed of host keys", cause));
         }
-        Ok(Self(AgreementKey::new(text.trim_ascii())))
+        Ok(Self {
+            agreement: AgreementKey::new(text.trim_ascii()),
+            signing: SigningKey::new(text.trim_ascii()),
+        })
     }
 
     /// Reads a seed from a file.
@@ -72,13 +79,23 @@ impl KeySeed {
 
     /// Returns the public value in hexadecimal.
     pub fn public_text(&self) -> String {
-        hex::encode(self.0.public_value())
+        hex::encode(self.agreement.public_value())
+    }
+
+    /// Returns the key with which the machine proves itself as a member of shares.
+    pub fn signing_key(&self) -> &SigningKey {
+        &self.signing
+    }
+
+    /// Returns the public half of [`Self::signing_key`].
+    pub fn member_key(&self) -> MemberKey {
+        MemberKey(self.signing.public_key())
     }
 
     /// Returns the ID of the machine that has this seed.
     pub fn node_id(&self, machine: &HostId) -> NodeId {
         let machine = machine.to_string().chars().take(MACHINE_CHARS_MAX).collect();
-        NodeId { machine, public: self.0.public_value() }
+        NodeId { machine, public: self.agreement.public_value(), member_key: self.member_key() }
     }
 
     /// As the controller, derives the key of `node`.
@@ -93,7 +110,7 @@ impl KeySeed {
 
     fn derive(&self, peer: Option<PublicValue>, host: &HostId, kind: KeyKind) -> Result<HostKeys> {
         let purpose = format!("ashlar {} key of {host}", kind.as_str());
-        let bytes = peer.and_then(|peer| self.0.derive(&peer, &purpose)).ok_or_else(|| {
+        let bytes = peer.and_then(|peer| self.agreement.derive(&peer, &purpose)).ok_or_else(|| {
             Error::new(
                 ErrorKind::Invalid,
                 format!("derive the key of host {host}"),
@@ -113,14 +130,21 @@ fn parse_public(text: &str) -> Option<PublicValue> {
     hex::decode(text).ok()?.try_into().ok()
 }
 
-/// The ID under which an orchestrator knows a machine: `MACHINE:PUBLIC-VALUE`.
+/// The ID under which an orchestrator knows a machine: `MACHINE:KEYS`. `KEYS` is its public value and then its member key, in
+/// hexadecimal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeId {
     machine: String,
     public: PublicValue,
+    member_key: MemberKey,
 }
 
 impl NodeId {
+    /// Returns the key with which the machine takes part in shares.
+    pub fn member_key(&self) -> MemberKey {
+        self.member_key
+    }
+
     /// Returns the identity under which the machine uses volumes.
     pub fn host(&self) -> HostId {
         // A dot would put the host into a project.
@@ -148,22 +172,20 @@ impl FromStr for NodeId {
 
     fn from_str(text: &str) -> Result<Self> {
         let parse = || {
-            let (machine, public) = text.rsplit_once(':')?;
+            let (machine, keys) = text.rsplit_once(':')?;
+            let (public, member_key) = keys.split_at_checked(keys.len() / 2)?;
+            let (public, member_key) = (parse_public(public)?, MemberKey(parse_public(member_key)?));
             let is_valid = (1..=MACHINE_CHARS_MAX).contains(&machine.chars().count());
-            Some(Self { machine: is_valid.then(|| machine.to_owned())?, public: parse_public(public)? })
+            Some(Self { machine: is_valid.then(|| machine.to_owned())?, public, member_key })
         };
         parse().ok_or_else(|| {
-            Error::new(
-                ErrorKind::NotFound,
-                format!("find node `{text:.200}`"),
-                "no node plugin has such an ID",
-            )
+            Error::new(ErrorKind::NotFound, format!("find node `{text:.200}`"), "no machine has such an ID")
         })
     }
 }
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.machine, hex::encode(self.public))
+        write!(f, "{}:{}{}", self.machine, hex::encode(self.public), hex::encode(self.member_key.0))
     }
 }

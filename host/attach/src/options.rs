@@ -12,11 +12,14 @@ use ashlar_state::{
 
 use crate::{Error, ErrorKind, Result};
 
-const KEYS: &str = "size, replicas, ec, compress, dedup, encrypt, failure-domain, class, node-selector, fs, snapshot, \
-                    transport, iops-max, iops-burst, bandwidth-max, bandwidth-burst, snapshot-every, snapshot-keep, backup \
+const KEYS: &str = "size, replicas, ec, compress, dedup, encrypt, failure-domain, class, node-selector, fs, shared, \
+                    snapshot, transport, iops-max, iops-burst, bandwidth-max, bandwidth-burst, snapshot-every, snapshot-keep, backup \
                     and labels";
 /// The label by which the schedule that the option `backup` names selects its groups.
 pub(crate) const BACKUP_LABEL: &str = "backup";
+/// The label that marks the volume of a group as a share for Docker, which passes no options to a mount. Its value is the file
+/// system, or `any`. Its key has no slash, so that a restored backup keeps it.
+pub const SHARE_LABEL: &str = "shared-files";
 /// Maximum length of a value, in bytes. A list of labels is the longest.
 const VALUE_BYTES_MAX: usize = 4096;
 /// The prefixes of the labels that only drivers set.
@@ -129,6 +132,8 @@ pub struct VolumeOptions {
     pub node_selector: Option<Option<NodeSelector>>,
     /// The file system. The cluster does not store it.
     pub file_system: Option<FileSystem>,
+    /// Whether several machines mount the volume at once, as a share.
+    pub shared: bool,
     /// The source of a clone: `GROUP@SNAPSHOT` or `GROUP@SNAPSHOT/VOLUME`.
     pub snapshot: Option<String>,
     /// The protocol. The cluster does not store it.
@@ -204,6 +209,7 @@ impl VolumeOptions {
                 self.node_selector = Some(selector.map_err(|it| invalid(&it))?);
             }
             "fs" => self.file_system = Some(value.parse()?),
+            "shared" => self.shared = value.parse().map_err(|_| invalid(&"it must be true or false"))?,
             "snapshot" => self.snapshot = text(SnapshotVolumeName::parse(value).map(String::from))?,
             "transport" => self.transport = Some(value.parse()?),
             "iops-max" => self.limits.iops_max = or_none(value, str::parse).map_err(|it| invalid(&it))?,

@@ -1,4 +1,5 @@
-//! The node service. It only reads from the cluster, so a viewer token suffices.
+//! The node service. A viewer token suffices, because it only reads from the cluster, and signs its commands as the member of a
+//! share.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use ashlar_attach::{
     Access, Cluster, ErrorKind, Host, KeyDirectory, KeyKind, KeySeed, Mount, NodeId, Transport, VolumeLocks,
     VolumeOptions,
 };
+use ashlar_share::Shares;
 use tonic::Code;
 use uuid::Uuid;
 
@@ -46,18 +48,26 @@ pub struct Node {
     cluster: Cluster,
     host: Arc<dyn Host>,
     machine: Machine,
+    shares: Shares,
     settings: NodeSettings,
     locks: VolumeLocks,
 }
 
 impl Node {
-    /// Creates the service. Does not contact the cluster yet.
+    /// Creates the service, and resumes the shares that an earlier process has mounted. Does not wait for the cluster.
     ///
     /// # Panics
     /// Unless `host` has the [identity](NodeId::host) of `machine`.
-    pub fn new(cluster: Cluster, host: Arc<dyn Host>, machine: Machine, settings: NodeSettings) -> Self {
+    pub fn new(
+        cluster: Cluster,
+        host: Arc<dyn Host>,
+        machine: Machine,
+        shares: Shares,
+        settings: NodeSettings,
+    ) -> Self {
         assert_eq!(*host.id(), machine.id.host(), "the controller publishes to the host of the node ID");
-        Self { cluster, host, machine, settings, locks: VolumeLocks::default() }
+        shares.resume();
+        Self { cluster, host, machine, shares, settings, locks: VolumeLocks::default() }
     }
 
     pub(crate) fn node_get_capabilities(
@@ -96,8 +106,7 @@ impl Node {
         if let Some(id) = volume_id(&request.volume_id)? {
             let _guard = lock(&self.locks, id)?;
             self.unmount(id, path)?;
-            self.host.disconnect(id, false)?;
-            tracing::info!(volume = %id, "volume disconnected");
+            self.disconnect(id)?;
         }
         Ok(NodeUnstageVolumeResponse {})
     }
@@ -133,8 +142,7 @@ impl Node {
             self.unmount(id, target)?;
             // While a container still holds the file system, this fails, which postpones the fencing.
             if self.settings.no_staging {
-                self.host.disconnect(id, false)?;
-                tracing::info!(volume = %id, "volume disconnected");
+                self.disconnect(id)?;
             }
         }
         Ok(NodeUnpublishVolumeResponse {})
@@ -174,7 +182,26 @@ impl Node {
             let message = format!("volume {id} has {size_bytes} bytes, which is outside the requested range");
             return Err(Error::new(Code::OutOfRange, message));
         }
-        Ok(NodeExpandVolumeResponse { capacity_bytes: signed(self.host.grow(path, size_bytes)?) })
+        // The server of a share grows its file system by itself.
+        let size_bytes =
+            if self.shares.contains(id) { size_bytes } else { self.host.grow(path, size_bytes)? };
+        Ok(NodeExpandVolumeResponse { capacity_bytes: signed(size_bytes) })
+    }
+
+    fn disconnect(&self, id: Uuid) -> Result<()> {
+        if self.shares.contains(id) { self.shares.leave(id) } else { self.host.disconnect(id, false) }?;
+        tracing::info!(volume = %id, "volume disconnected");
+        Ok(())
+    }
+
+    fn mount_share(&self, id: Uuid, path: &Path, options: &MountOptions, read_only: bool) -> Result<()> {
+        let flags: Vec<_> = options.flags.iter().cloned().chain(read_only.then(|| "ro".to_owned())).collect();
+        self.shares.mount(id, path, options.file_system, &flags).inspect_err(|_| {
+            // Orchestrators do not undo a failed call. This fails if the share has another mount.
+            let _ = self.shares.leave(id);
+        })?;
+        tracing::info!(volume = %id, ?path, "share mounted");
+        Ok(())
     }
 
     /// Derives the keys that the controller has registered for this machine.
@@ -191,6 +218,9 @@ impl Node {
     /// Connects a volume, and mounts it at `path` unless it is a raw device that is only being staged.
     fn attach(&self, id: Uuid, path: &Path, capability: &Capability, options: &VolumeOptions) -> Result<()> {
         let volume = live_volume(&self.cluster, id)?;
+        if let Some(mount) = capability.mount.as_ref().filter(|mount| mount.is_share) {
+            return self.mount_share(id, path, mount, capability.read_only);
+        }
         let not_published = || {
             let message = format!("volume {id} is not published to {} with this access mode", self.host.id());
             Error::new(Code::FailedPrecondition, message)
@@ -290,7 +320,12 @@ impl Node {
         if self.host.mount_at(path)?.and_then(|mount| mount.volume_id).is_some_and(|other| other != id) {
             return Ok(());
         }
-        let is_stalled = || Result::Ok(self.host.device(id)?.is_some() && !self.host.is_live(id)?);
+        // The device of a share belongs to its server, and not to this mount.
+        let is_stalled = || {
+            Result::Ok(
+                !self.shares.contains(id) && self.host.device(id)?.is_some() && !self.host.is_live(id)?,
+            )
+        };
         if is_stalled()? {
             self.cluster.disconnect_if_fenced(id, &*self.host)?;
             self.add_paths(id)?;
@@ -310,7 +345,7 @@ impl Node {
             Ok(volumes) => volumes,
             Err(error) => return tracing::warn!("paths were not refreshed: {error}"),
         };
-        for id in volumes {
+        for id in volumes.into_iter().filter(|id| !self.shares.contains(*id)) {
             let refresh = || {
                 // Without the lock, whose holder may be waiting for I/O.
                 self.cluster.disconnect_if_fenced(id, &*self.host)?;

@@ -80,6 +80,8 @@ pub struct MountOptions {
     /// `None` accepts the existing file system, or creates the default.
     pub file_system: Option<FileSystem>,
     pub flags: Vec<String>,
+    /// True if one machine mounts the file system, and serves it to the others.
+    pub is_share: bool,
 }
 
 impl Capability {
@@ -98,15 +100,14 @@ impl Capability {
             }
         };
         let mount = match (&capability.block, &capability.mount) {
+            (Some(_), None) if options.shared => {
+                return Err(Error::invalid("a block volume cannot be a share"));
+            }
             (Some(_), None) => return Ok(Self { access, read_only, mount: None }),
             (None, Some(mount)) => mount,
             _ => return Err(Error::invalid("the access type must be either block or mount")),
         };
-        if access == Access::Shared {
-            return Err(Error::invalid(
-                "several nodes cannot write to one file system; use another access mode, or a block volume",
-            ));
-        }
+        let is_share = options.shared || access == Access::Shared;
         let file_system = match mount.fs_type.as_str() {
             "" => options.file_system,
             name => Some(name.parse()?),
@@ -114,8 +115,13 @@ impl Capability {
         if options.file_system.is_some() && options.file_system != file_system {
             return Err(Error::invalid("the parameter `fs` contradicts the requested file system type"));
         }
-        let mount = Some(MountOptions { file_system, flags: mount.mount_flags.clone() });
+        let mount = Some(MountOptions { file_system, flags: mount.mount_flags.clone(), is_share });
         Ok(Self { access, read_only, mount })
+    }
+
+    /// Returns true if the volume is used as a share.
+    pub fn is_share(&self) -> bool {
+        self.mount.as_ref().is_some_and(|mount| mount.is_share)
     }
 
     /// Makes it read-only if requested. Fails for a writable raw device, which a read-only mount does not protect.

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use ashlar_attach::{
-    Access, Cluster, Error, ErrorKind, FileSystem, Host, Owner, Result, Takeover, Transport, Uuid,
-    VolumeLocks, VolumeOptions, VolumeView, object_name,
+    Access, Cluster, Error, ErrorKind, FileSystem, Host, Owner, Result, SHARE_LABEL, Takeover, Transport,
+    Uuid, VolumeLocks, VolumeOptions, VolumeView, object_name,
 };
+use ashlar_share::Shares;
 use serde::Serialize;
 use serde_json::json;
 
@@ -56,12 +57,13 @@ pub struct Plugin {
     settings: Settings,
     mounts: PathBuf,
     records: Records,
+    shares: Shares,
     locks: VolumeLocks,
 }
 
 impl Plugin {
-    /// Opens the state directory, and adopts the mounts of an earlier process. Does not contact the cluster.
-    pub fn open(cluster: Cluster, host: Arc<dyn Host>, settings: Settings) -> Result<Self> {
+    /// Opens the state directory, and adopts the mounts of an earlier process. Does not wait for the cluster.
+    pub fn open(cluster: Cluster, host: Arc<dyn Host>, shares: Shares, settings: Settings) -> Result<Self> {
         let records = Records::open(settings.state_dir.join("volumes"))?;
         let path = settings.state_dir.join("mounts");
         // Other users of the machine must not reach the files of containers.
@@ -69,7 +71,8 @@ impl Plugin {
             DirBuilder::new().recursive(true).mode(0o700).create(&path).and_then(|()| path.canonicalize());
         let mounts = mounts.map_err(|error| Error::io("create", &path, error))?;
         let owner = Owner::new(cluster.clone(), "docker", &settings.prefix, "");
-        Ok(Self { cluster, owner, host, settings, mounts, records, locks: VolumeLocks::default() })
+        shares.resume();
+        Ok(Self { cluster, owner, host, settings, mounts, records, shares, locks: VolumeLocks::default() })
     }
 
     /// Validates a name of Docker's. A name that needs a hash is refused, because it could not be listed.
@@ -104,14 +107,17 @@ impl Plugin {
         }
     }
 
-    /// Returns the cluster's name for a snapshot of this plugin's volumes.
-    fn source(&self, snapshot: &str) -> Result<String> {
+    /// Returns the cluster's name for a snapshot of this plugin's volumes, and true if that is the snapshot of a share.
+    fn source(&self, snapshot: &str) -> Result<(String, bool)> {
         let source = format!("{}{}{snapshot}", self.cluster.qualify("")?, self.settings.prefix);
         let name = source.split('/').next().unwrap_or_default();
+        let mut is_share = false;
         for member in self.cluster.call(|client| client.snapshot(name))?.volumes {
-            self.owner.check(&self.cluster.call(|client| client.volume(&member.volume))?)?;
+            let volume = self.cluster.call(|client| client.volume(&member.volume))?;
+            self.owner.check(&volume)?;
+            is_share |= volume.labels.contains_key(SHARE_LABEL);
         }
-        Ok(source)
+        Ok((source, is_share))
     }
 
     pub(crate) fn create(&self, name: &Name, options: &VolumeOptions) -> Result<()> {
@@ -120,19 +126,26 @@ impl Plugin {
             return Err(Error::new(ErrorKind::Invalid, "use the option `transport`", cause)
                 .hint("start the plugin with --transport"));
         }
-        let snapshot = options.snapshot.as_deref().map(|snapshot| self.source(snapshot)).transpose()?;
-        let options = &self.owner.mark(VolumeOptions { snapshot, ..options.clone() });
+        let (snapshot, is_of_share) =
+            options.snapshot.as_deref().map(|it| self.source(it)).transpose()?.unzip();
+        let shared = options.shared || is_of_share == Some(true);
+        let mut options = self.owner.mark(VolumeOptions { snapshot, shared, ..options.clone() });
+        if shared {
+            let file_system = options.file_system.map_or_else(|| "any".to_owned(), |it| it.to_string());
+            options.labels.insert(SHARE_LABEL.to_owned(), file_system);
+        }
+        let options = &options;
         let file_system = options.file_system.unwrap_or_default();
         options.size_bytes.map_or(Ok(()), |size_bytes| file_system.check_size(size_bytes))?;
         let (_lock, node) = (self.locks.lock(&name.0), self.node());
         let qualified = self.qualify(name)?;
         self.owner.check_name(&qualified)?;
-        if file_system == FileSystem::default() {
+        if shared || file_system == FileSystem::default() {
             return self.cluster.create(&qualified, options, node.as_deref()).map(drop);
         }
         // The host of the first mount does not receive the options, so the file system must exist by then.
         self.cluster.create_prepared(&qualified, options, node.as_deref(), &|volume| {
-            let record = self.begin_use(name, volume.id)?;
+            let record = self.begin_use(name, volume)?;
             let formatted = self.attach(&volume.name, volume.id, Some(file_system));
             formatted.and(self.release(name, &record))
         })?;
@@ -160,13 +173,16 @@ impl Plugin {
         let _lock = self.locks.lock(&name.0);
         let mounted = self.mounted_volume(name)?;
         let mut record = match self.records.get(&name.0)? {
-            Some(record) if mounted == Some(record.volume_id) && self.host.is_live(record.volume_id)? => {
-                record
-            }
+            Some(record) if mounted == Some(record.volume_id) && self.is_working(&record)? => record,
             _ => {
                 let volume = self.volume(name)?;
-                let record = self.begin_use(name, volume.id)?;
-                self.attach_and_mount(name, &volume).inspect_err(|_| {
+                let record = self.begin_use(name, &volume)?;
+                let mounted = if record.is_share {
+                    self.mount_share(name, &volume)
+                } else {
+                    self.attach_and_mount(name, &volume)
+                };
+                mounted.inspect_err(|_| {
                     if record.users.is_empty() {
                         // Maintenance retries if this fails.
                         let _ = self.release(name, &record);
@@ -233,13 +249,13 @@ impl Plugin {
 
     fn maintain_volume(&self, name: &Name) -> Result<()> {
         // The holder of the lock may be waiting for I/O that only this ends.
-        if let Some(record) = self.records.get(&name.0)? {
+        if let Some(record) = self.records.get(&name.0)?.filter(|record| !record.is_share) {
             self.cluster.disconnect_if_fenced(record.volume_id, &*self.host)?;
         }
         let Some(_lock) = self.locks.try_lock(&name.0) else { return Ok(()) };
         let Some(record) = self.records.get(&name.0)? else { return Ok(()) };
-        // A release also needs a path.
-        let connected = self.add_paths(record.volume_id);
+        // A release also needs a path. The server of a share looks after its own paths.
+        let connected = if record.is_share { Ok(()) } else { self.add_paths(record.volume_id) };
         if !self.is_used(name, &record)? {
             self.release_unless_busy(name, &record)?;
         }
@@ -272,19 +288,28 @@ impl Plugin {
         Ok(self.host.mount_at(&self.mount_point(name))?.and_then(|mount| mount.volume_id))
     }
 
+    fn is_working(&self, record: &Record) -> Result<bool> {
+        if record.is_share {
+            Ok(self.shares.is_running(record.volume_id))
+        } else {
+            self.host.is_live(record.volume_id)
+        }
+    }
+
     /// Returns true if the record has users that count. Docker never unmounts those from before a reboot.
     fn is_used(&self, name: &Name, record: &Record) -> Result<bool> {
         Ok(!record.users.is_empty() && self.host.mount_at(&self.mount_point(name))?.is_some())
     }
 
     /// Persists the record of a volume that is about to be published.
-    fn begin_use(&self, name: &Name, volume_id: Uuid) -> Result<Record> {
+    fn begin_use(&self, name: &Name, volume: &VolumeView) -> Result<Record> {
+        let (volume_id, is_share) = (volume.id, volume.labels.contains_key(SHARE_LABEL));
         match self.records.get(&name.0)? {
             Some(earlier) if earlier.volume_id != volume_id => self.release(name, &earlier)?,
             Some(record) if self.is_used(name, &record)? => return Ok(record),
             _ => {}
         }
-        let record = Record { volume_id, users: BTreeSet::new() };
+        let record = Record { volume_id, is_share, users: BTreeSet::new() };
         self.records.put(&name.0, &record)?;
         Ok(record)
     }
@@ -343,6 +368,32 @@ impl Plugin {
         Ok(())
     }
 
+    /// Makes this machine a member of a share, and mounts that.
+    fn mount_share(&self, name: &Name, volume: &VolumeView) -> Result<()> {
+        self.cluster.enroll(&*self.host)?;
+        if let Some(node) = self.node() {
+            self.cluster.try_locate(self.host.id(), &node);
+        }
+        self.cluster.allow_member(&volume.name, self.host.id(), self.shares.key())?;
+        let file_system = volume.labels.get(SHARE_LABEL).and_then(|it| it.parse().ok());
+        self.shares.mount(volume.id, &self.mount_point(name), file_system, &[])?;
+        tracing::info!(volume = name.0, "mounted as a share");
+        Ok(())
+    }
+
+    /// Unmounts a share, and ends the membership of this machine.
+    fn release_share(&self, name: &Name, volume_id: Uuid) -> Result<()> {
+        let target = self.mount_point(name);
+        self.host.unmount(&target)?;
+        self.shares.leave(volume_id).inspect_err(|error| {
+            // A container still has the share. Its locks survive a failover only while this process has a mount too.
+            if error.kind() == ErrorKind::InUse && self.shares.is_running(volume_id) {
+                let _ = self.shares.mount(volume_id, &target, None, &[]);
+            }
+        })?;
+        self.cluster.deny_member(volume_id, self.host.id())
+    }
+
     /// Releases a volume, unless a container has it in its own mount namespace. That happens after `docker
     /// cp`, which mounts and unmounts under the ID of the running container.
     fn release_unless_busy(&self, name: &Name, record: &Record) -> Result<()> {
@@ -354,7 +405,15 @@ impl Plugin {
 
     /// Unmounts, disconnects and unpublishes a volume, and removes its record.
     fn release(&self, name: &Name, record: &Record) -> Result<()> {
-        let id = record.volume_id;
+        match record.is_share {
+            true => self.release_share(name, record.volume_id)?,
+            false => self.release_device(name, record.volume_id)?,
+        }
+        tracing::info!(volume = name.0, "released");
+        self.records.remove(&name.0)
+    }
+
+    fn release_device(&self, name: &Name, id: Uuid) -> Result<()> {
         self.cluster.disconnect_if_fenced(id, &*self.host)?;
         if self.mounted_volume(name)? == Some(id) && !self.host.is_live(id)? {
             let request = format!("unmount volume {}", name.0);
@@ -362,9 +421,7 @@ impl Plugin {
                 .impact("it will be flushed and unmounted once a path has returned"));
         }
         self.host.unmount(&self.mount_point(name))?;
-        self.detach(id)?;
-        tracing::info!(volume = name.0, "released");
-        self.records.remove(&name.0)
+        self.detach(id)
     }
 
     fn detach(&self, volume_id: Uuid) -> Result<()> {

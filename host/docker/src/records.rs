@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Record {
     pub volume_id: Uuid,
+    /// True if the volume is mounted as a share.
+    pub is_share: bool,
     /// Docker's mount IDs. Without any, the volume is due to be released.
     pub users: BTreeSet<String>,
 }

@@ -41,7 +41,8 @@ impl Machine {
         // A child that another test is spawning may briefly share the lock of the previous plugin.
         let began = std::time::Instant::now();
         let plugin = loop {
-            match Plugin::open(cluster.clone(), host.clone(), settings.clone()) {
+            let shares = crate::shares::shares(cluster, host.clone(), &settings.state_dir);
+            match Plugin::open(cluster.clone(), host.clone(), shares, settings.clone()) {
                 Err(_) if began.elapsed() < TIMEOUT => std::thread::yield_now(),
                 opened => break Arc::new(opened.unwrap()),
             }

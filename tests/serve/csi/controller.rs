@@ -41,7 +41,7 @@ async fn bad_requests_get_the_specified_code_and_create_nothing() {
         (used_as(&[]), Code::InvalidArgument),
         (used_as(&[mounted("ntfs")]), Code::InvalidArgument),
         (
-            used_as(&[VolumeCapability { access_mode: shared.access_mode, ..mounted("") }]),
+            CreateVolumeRequest { volume_capabilities: vec![shared], ..with("shared", "true") },
             Code::InvalidArgument,
         ),
         (new_clone("v", "unknown"), Code::NotFound),

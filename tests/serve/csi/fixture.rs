@@ -141,7 +141,9 @@ impl Fixture {
             controller = controller.with_host_keys(kind, KeySeed::new(&[b'x'; 32]).unwrap());
         }
         let machine = Machine { id, seed, keys };
-        let service = Arc::new(ashlar_csi::Node::new(self.viewer.clone(), host.clone(), machine, settings));
+        let shares = crate::shares::shares(&self.viewer, host.clone(), &dir);
+        let service =
+            Arc::new(ashlar_csi::Node::new(self.viewer.clone(), host.clone(), machine, shares, settings));
         let (node, (_running, stop)) = (service.clone(), async_channel::bounded(1));
         thread::spawn(move || {
             ashlar_csi::serve(Some(controller), Some(node), listener, async move { _ = stop.recv().await })

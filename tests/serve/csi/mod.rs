@@ -1,7 +1,7 @@
 //! The CSI driver over gRPC, with a real node. Devices and mounts are simulated, because they need a kernel initiator.
 
 mod controller;
-mod fixture;
+pub mod fixture;
 mod node;
 mod privileges;
 mod protection;

@@ -153,7 +153,7 @@ async fn a_reinstalled_machine_releases_its_earlier_volumes_and_no_others() {
     let id = csi.volume("v").await;
     csi.grant(&id, mounted("")).await.unwrap();
     for (machine, targets) in [("b", 1), ("a", 0)] {
-        let node_id = format!("w-name-of-more-than-30-letters-{machine}:{}", "12".repeat(32));
+        let node_id = format!("w-name-of-more-than-30-letters-{machine}:{}", "12".repeat(64));
         let request = ControllerUnpublishVolumeRequest { volume_id: id.clone(), node_id };
         reply(csi.controller().controller_unpublish_volume(request).await).unwrap();
         assert_eq!(fixture.counts(), [1, 0, targets], "{machine}");

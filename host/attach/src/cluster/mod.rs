@@ -5,6 +5,7 @@ pub mod owner;
 pub mod policy;
 mod provision;
 pub mod publish;
+mod share;
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, OnceLock};
@@ -46,6 +47,12 @@ impl Cluster {
     /// Creates a client that calls `client` for each operation, so that credentials can appear or change later.
     pub fn reloading(client: impl Fn() -> Client + Send + Sync + 'static) -> Self {
         Self { client: Arc::new(client), project_prefix: Arc::default() }
+    }
+
+    /// Returns a client that keeps the credentials of this moment, and so can reuse its connections.
+    #[must_use]
+    pub fn with_present_credentials(&self) -> Self {
+        Self { project_prefix: self.project_prefix.clone(), ..Self::new((self.client)()) }
     }
 
     /// Sends a request that is safe to repeat: it may take effect more than once.

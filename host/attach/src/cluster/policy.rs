@@ -33,6 +33,7 @@ impl Cluster {
             ("size", options.size_bytes.is_some()),
             ("encrypt", options.encrypt && !volume.encrypted),
             ("fs", options.file_system.is_some()),
+            ("shared", options.shared),
             ("snapshot", options.snapshot.is_some()),
             ("transport", options.transport.is_some()),
         ];

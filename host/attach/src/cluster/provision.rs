@@ -16,7 +16,7 @@ use super::policy::{check_backup, is_automatic_snapshot, set_limits_and_schedule
 use super::{Cluster, find_volume, publish};
 use crate::error::unless;
 use crate::options::BACKUP_LABEL;
-use crate::{Error, ErrorKind, OWNER_LABEL, Result, Takeover, VolumeOptions};
+use crate::{Error, ErrorKind, OWNER_LABEL, Result, SHARE_LABEL, Takeover, VolumeOptions};
 
 const DEFAULT_SIZE_BYTES: u64 = 1 << 30;
 
@@ -334,6 +334,10 @@ impl Creation<'_> {
             ("failure domain", differs(&options.failure_domain, Some(failure_domain))),
             ("device class", differs(&wanted_class, class)),
             ("node selector", options.node_selector.is_some() && wanted_selector != node_selector),
+            (
+                "setting of `shared`",
+                differs(&options.labels.get(SHARE_LABEL), volume.labels.get(SHARE_LABEL)),
+            ),
             ("source", differs(&source, origin)),
             (
                 "owner",

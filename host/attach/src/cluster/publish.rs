@@ -123,15 +123,20 @@ impl Cluster {
         self.volume(name)?.map_or(Ok(()), |volume| self.unpublish_by_id(volume.id, host))
     }
 
-    /// Fences `host`, or all hosts, off a volume that may have been renamed or deleted.
+    /// Fences `host`, or all hosts, off a volume that may have been renamed or deleted. Without a `host`, also ends all memberships
+    /// in its share.
     pub fn unpublish_by_id(&self, volume_id: Uuid, host: Option<&HostId>) -> Result<()> {
+        if host.is_none() {
+            self.deny_members(volume_id, |_| true)?;
+        }
         self.unpublish_where(volume_id, |user| host.is_none_or(|host| user.is_host(host.key())))
     }
 
-    /// Fences a machine off a volume, also under the IDs that it had with other seeds. Kubernetes detaches the volumes
+    /// Fences a machine off a volume or a share, also under the IDs that it had with other seeds. Kubernetes detaches the volumes
     /// of a reinstalled machine with its new ID.
     pub fn unpublish_machine(&self, volume_id: Uuid, node: &NodeId) -> Result<()> {
         let (key, tag) = (node.host().key(), node.machine_tag());
+        self.deny_members(volume_id, |member| member.contains(&tag))?;
         self.unpublish_where(volume_id, |user| {
             user.is_host(key) || user.target.hosts.iter().any(|host| host.contains(&tag))
         })
@@ -432,7 +437,7 @@ fn connection(
 
 /// Returns the address that replaces a wildcard of the responding node. Its peer address is preferred, because
 /// the API may be reached through loopback or a load balancer.
-fn responding_address(client: &Client) -> Result<IpAddr> {
+pub(super) fn responding_address(client: &Client) -> Result<IpAddr> {
     let status = client.status()?;
     let peer = status.nodes.iter().find(|node| node.id == status.node.id).and_then(|node| node.peer_address);
     let api = || client.base().rsplit("://").next()?.to_socket_addrs().ok()?.min_by_key(SocketAddr::is_ipv6);

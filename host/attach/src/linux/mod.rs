@@ -6,11 +6,12 @@ mod initiator;
 mod iscsi;
 mod keyring;
 mod mounts;
+mod nfs;
 mod nvme;
 mod system;
 
 use std::collections::BTreeSet;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, SocketAddrV4, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{io, thread};
@@ -28,6 +29,7 @@ use disk::{Disk, open_exclusively};
 use initiator::{Initiator, Session};
 use mounts::Entry;
 use nvme::Nvme;
+pub use system::command as system_command;
 use system::{command, run, wait_for};
 
 /// How long the kernel may take to create, resize or remove a device.
@@ -346,7 +348,10 @@ impl Host for LinuxHost {
 
     fn unmount(&self, target: &Path) -> Result<()> {
         while let Some(entry) = Entry::at(target)? {
-            run(command("umount").arg(entry.target))?;
+            match entry.share {
+                Some(_) => nfs::detach(&entry)?,
+                None => run(command("umount").arg(entry.target))?,
+            }
         }
         remove_mount_point(target)
     }
@@ -380,9 +385,11 @@ impl Host for LinuxHost {
     }
 
     fn usage(&self, target: &Path) -> Result<Usage> {
-        let (entry, disk) = mounted_volume(target)?;
-        if entry.is_block() {
-            return Ok(Usage { total_bytes: disk.size_bytes()?, ..Usage::default() });
+        if Entry::at(target)?.is_none_or(|entry| entry.share.is_none()) {
+            let (entry, disk) = mounted_volume(target)?;
+            if entry.is_block() {
+                return Ok(Usage { total_bytes: disk.size_bytes()?, ..Usage::default() });
+            }
         }
         let stat =
             rustix::fs::statvfs(target).map_err(|error| Error::io("get the usage of", target, error))?;
@@ -394,5 +401,37 @@ impl Host for LinuxHost {
             used_inodes: stat.f_files.saturating_sub(stat.f_ffree),
             available_inodes: stat.f_ffree,
         })
+    }
+
+    fn check_share_client(&self) -> Result<()> {
+        nfs::check_client()
+    }
+
+    fn mount_share(
+        &self,
+        volume_id: Uuid,
+        proxy: SocketAddrV4,
+        target: &Path,
+        options: &[String],
+    ) -> Result<()> {
+        let options = nfs::options(proxy, options);
+        let wanted =
+            Mount { volume_id: Some(volume_id), is_block: false, read_only: mounts::is_read_only(&options) };
+        if prepare_mount(target, self.mount_at(target)?, wanted)? {
+            nfs::mount(&self.id, volume_id, proxy, target, &options)?;
+        }
+        Ok(())
+    }
+
+    fn share_mounts(&self, volume_id: Uuid) -> Result<Vec<PathBuf>> {
+        Ok(Entry::all()?.into_iter().filter(|it| it.share == Some(volume_id)).map(|it| it.target).collect())
+    }
+
+    fn is_share_in_use(&self, proxy: SocketAddrV4) -> Result<bool> {
+        nfs::is_in_use(proxy)
+    }
+
+    fn abort_share(&self, volume_id: Uuid) -> Result<()> {
+        Entry::all()?.iter().rev().filter(|entry| entry.share == Some(volume_id)).try_for_each(nfs::abort)
     }
 }

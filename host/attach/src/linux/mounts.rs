@@ -2,18 +2,22 @@
 
 use std::path::{Path, PathBuf};
 
+use uuid::Uuid;
+
 use super::disk::Disk;
 use crate::{Error, Mount, Result};
 
 /// A line of `/proc/self/mountinfo`.
 pub struct Entry {
     /// The device number of the file system, as `MAJOR:MINOR`.
-    number: String,
+    pub number: String,
     /// The mounted path within the file system.
     root: String,
     pub target: PathBuf,
     pub read_only: bool,
     pub file_system: String,
+    /// The volume, if this is the NFS mount of a share.
+    pub share: Option<Uuid>,
 }
 
 impl Entry {
@@ -25,10 +29,12 @@ impl Entry {
 
     /// Returns the topmost mount at `target`.
     pub fn at(target: &Path) -> Result<Option<Self>> {
-        // The root of a file system that has shut down cannot be examined.
+        // The root of a file system that has shut down cannot be examined, and that of a share without a server would block.
         let through_parent = || Some(target.parent()?.canonicalize().ok()?.join(target.file_name()?));
-        let target = target.canonicalize().ok().or_else(through_parent).unwrap_or_else(|| target.to_owned());
-        Ok(Self::all()?.into_iter().rfind(|entry| entry.target == target))
+        let (mut all, path) = (Self::all()?, through_parent().unwrap_or_else(|| target.to_owned()));
+        let find = |path: &Path| all.iter().rposition(|entry| entry.target == path);
+        let index = find(&path).or_else(|| find(&target.canonicalize().ok()?));
+        Ok(index.map(|index| all.swap_remove(index)))
     }
 
     fn parse(line: &str) -> Option<Self> {
@@ -38,12 +44,17 @@ impl Entry {
         let [_, _, number, root, target, options, ..] = mount.split(' ').collect::<Vec<_>>()[..] else {
             return None;
         };
+        let mut superblock = superblock.split(' ');
+        let (file_system, source) = (superblock.next()?, superblock.next().unwrap_or_default());
+        let export =
+            source.split_once(":/").filter(|(server, _)| file_system == "nfs4" && server.starts_with("127."));
         Some(Self {
+            share: export.and_then(|(_, path)| path.parse().ok()),
             number: number.to_owned(),
             root: root.to_owned(),
             target: ESCAPES.iter().fold(target.to_owned(), |text, (from, to)| text.replace(from, to)).into(),
             read_only: is_read_only(options),
-            file_system: superblock.split(' ').next()?.to_owned(),
+            file_system: file_system.to_owned(),
         })
     }
 
@@ -62,7 +73,7 @@ impl Entry {
     }
 
     pub fn mount(&self) -> Mount {
-        let volume_id = self.disk().and_then(|disk| disk.volume_id());
+        let volume_id = self.share.or_else(|| self.disk()?.volume_id());
         Mount { volume_id, is_block: self.is_block(), read_only: self.read_only }
     }
 }

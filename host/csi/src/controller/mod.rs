@@ -104,7 +104,10 @@ impl Controller {
         let (volume, node) = (self.live_volume(id)?, node.parse::<NodeId>()?);
         let (host, publish_context) = (node.host(), self.enroll(&node)?);
         // The orchestrator decides when a node is dead, and then unpublishes its volumes.
-        self.cluster.publish(&volume.name, &host, capability.access, Takeover::Never)?;
+        match capability.is_share() {
+            true => self.cluster.allow_member(&volume.name, &host, node.member_key())?,
+            false => drop(self.cluster.publish(&volume.name, &host, capability.access, Takeover::Never)?),
+        }
         tracing::info!(volume = %id, host = host.name(), "volume published");
         self.cluster.try_locate(&host, &node.storage_node());
         Ok(ControllerPublishVolumeResponse { publish_context })

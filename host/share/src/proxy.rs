@@ -1,0 +1,258 @@
+//! The traffic of one share on one machine.
+//!
+//! ```text
+//! kernel's NFS client -> loopback -> [client side] -> TLS -> [server side] -> private network -> Ganesha
+//! ```
+//!
+//! A member takes this path even if it is the server itself. Neither side parses NFS. The server side sends one byte once it has
+//! reached Ganesha. Until a server has done that, the client side keeps the kernel's connection waiting, because the kernel would
+//! delay its next attempt for seconds if that connection was closed.
+
+use std::fs::File;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_api::ShareView;
+use ashlar_state::{LeaseTerms, MemberKey};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::client::TlsStream;
+
+use crate::ganesha::NFS_PORT;
+use crate::status::{Phase, Status, now};
+use crate::tunnel::Tunnels;
+
+/// The byte with which the server side says that it has reached its NFS server.
+const READY: u8 = 1;
+const BUFFER_BYTES: usize = 128 << 10;
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of connections of the kernel, and of connections whose peer has yet to prove that it is a member.
+const CONNECTIONS_MAX: usize = 64;
+
+/// A member probes its server this often per lease.
+pub const PROBES_PER_LEASE: u32 = 8;
+
+/// A call of the procedure NULL of NFS version 4, with its record mark and without credentials (RFC 5531, sections 9 and 11).
+const NULL_CALL: [u32; 11] = [1 << 31 | 40, 1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
+/// The size of the reply to that call, with its record mark.
+const NULL_REPLY_BYTES: usize = 28;
+
+/// Where the server is, and how it proves itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Route {
+    terms: LeaseTerms,
+    key: MemberKey,
+}
+
+impl Route {
+    fn of(share: &Option<ShareView>) -> Option<Self> {
+        let share = share.as_ref()?;
+        let server = share.server.as_ref()?;
+        Some(Self { terms: server.terms.clone(), key: share.key_of(&server.host)? })
+    }
+}
+
+fn lists(share: &Option<ShareView>, key: MemberKey) -> bool {
+    share.iter().flat_map(|share| &share.members).any(|member| member.key == key)
+}
+
+/// Both sides of the proxy of one share.
+pub struct Proxy {
+    pub status: Arc<Status>,
+    pub tunnels: Tunnels,
+    pub lease: Duration,
+}
+
+impl Proxy {
+    /// Serves the kernel on `local`, and the members on `public`, until the member has ended.
+    pub async fn run(self, local: TcpListener, public: TcpListener) {
+        let mut phase = self.status.phase.subscribe();
+        let this = &Arc::new(self);
+        tokio::select! {
+            () = accept_all(local, |socket, permit| this.clone().serve_kernel(socket, permit)) => {}
+            () = accept_all(public, |socket, permit| this.clone().serve_member(socket, permit)) => {}
+            () = this.probe() => {}
+            _ = phase.wait_for(|phase| matches!(phase, Phase::Ended)) => {}
+        }
+    }
+
+    async fn serve_kernel(
+        self: Arc<Self>,
+        socket: TcpStream,
+        _permit: OwnedSemaphorePermit,
+    ) -> io::Result<()> {
+        // NFS believes the user IDs that a client states.
+        if !is_from_root(&socket)? {
+            tracing::warn!("refused a connection to a share from a local user other than root");
+            return Ok(());
+        }
+        socket.set_nodelay(true)?;
+        let (tunnel, route) = self.open_tunnel().await;
+        tokio::select! {
+            result = relay(socket, tunnel, None) => result,
+            () = self.route_changes(&route) => Ok(()),
+        }
+    }
+
+    /// Waits until a server accepts a tunnel.
+    async fn open_tunnel(&self) -> (TlsStream<TcpStream>, Route) {
+        loop {
+            let route = Route::of(&self.status.share.borrow());
+            if let Some(route) = route {
+                let connect = async {
+                    let mut tunnel = self.tunnels.connect(route.terms.address, route.key).await?;
+                    tunnel.read_u8().await.map(|_| tunnel)
+                };
+                let opened = tokio::select! {
+                    opened = timeout(self.lease, connect) => opened.ok().and_then(Result::ok),
+                    () = self.route_changes(&route) => None,
+                };
+                if let Some(tunnel) = opened {
+                    return (tunnel, route);
+                }
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn route_changes(&self, route: &Route) {
+        let _ =
+            self.status.share.subscribe().wait_for(|share| Route::of(share).as_ref() != Some(route)).await;
+    }
+
+    /// Calls the NFS server regularly, through a tunnel of its own, and records its answers.
+    async fn probe(&self) {
+        let call: Vec<_> = NULL_CALL.into_iter().flat_map(u32::to_be_bytes).collect();
+        loop {
+            let (mut tunnel, route) = self.open_tunnel().await;
+            let mut exchange = async || {
+                tunnel.write_all(&call).await?;
+                tunnel.flush().await?;
+                tunnel.read_exact(&mut [0; NULL_REPLY_BYTES]).await
+            };
+            let repeat = async {
+                while let Ok(Ok(_)) = timeout(self.lease, exchange()).await {
+                    self.status.answered_at.set(now());
+                    sleep(self.lease / PROBES_PER_LEASE).await;
+                }
+            };
+            tokio::select! {
+                () = repeat => sleep(RETRY_INTERVAL).await,
+                () = self.route_changes(&route) => {}
+            }
+        }
+    }
+
+    async fn serve_member(
+        self: Arc<Self>,
+        socket: TcpStream,
+        permit: OwnedSemaphorePermit,
+    ) -> io::Result<()> {
+        let (mut shares, mut servers) = (self.status.share.subscribe(), self.status.nfs_server.subscribe());
+        let Some(namespace) = servers.borrow_and_update().clone() else { return Ok(()) };
+        let accept = self.tunnels.accept(socket, |key| lists(&self.status.share.borrow(), key));
+        let (mut tunnel, key) = timeout(self.lease, accept).await??;
+        drop(permit);
+        let serve = async {
+            let upstream = connect_within(namespace).await?;
+            tunnel.write_u8(READY).await?;
+            tunnel.flush().await?;
+            relay(tunnel, upstream, Some(&self.status)).await
+        };
+        tokio::select! {
+            biased;
+            _ = servers.changed() => Ok(()),
+            _ = shares.wait_for(|share| !lists(share, key)) => Ok(()),
+            result = serve => result,
+        }
+    }
+}
+
+/// Runs `serve` for each connection, as a task of its own. Accepts only while fewer than [`CONNECTIONS_MAX`] hold their permit.
+async fn accept_all<F>(listener: TcpListener, serve: impl Fn(TcpStream, OwnedSemaphorePermit) -> F)
+where
+    F: Future<Output = io::Result<()>> + Send + 'static,
+{
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    while let Ok(permit) = permits.clone().acquire_owned().await {
+        match listener.accept().await {
+            // The peer notices a failure, and connects again.
+            Ok((socket, _)) => drop(tokio::spawn(serve(socket, permit))),
+            Err(_) => sleep(RETRY_INTERVAL).await,
+        }
+    }
+}
+
+/// Connects to the NFS server in its network `namespace`.
+async fn connect_within(namespace: Arc<File>) -> io::Result<TcpStream> {
+    let (sender, socket) = tokio::sync::oneshot::channel();
+    // A thread cannot return to its former namespace without a handle of that, so each connection gets a new thread.
+    std::thread::Builder::new().spawn(move || {
+        let entered = move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network));
+        let address = (Ipv4Addr::LOCALHOST, NFS_PORT);
+        sender.send(entered.map_err(Into::into).and_then(|()| std::net::TcpStream::connect(address)))
+    })?;
+    let socket = socket.await.map_err(io::Error::other)??;
+    socket.set_nodelay(true)?;
+    socket.set_nonblocking(true)?;
+    TcpStream::from_std(socket)
+}
+
+/// Copies in both directions until one ends. With the `server`'s status, nothing passes while its lease is not valid.
+async fn relay(
+    one: impl AsyncRead + AsyncWrite,
+    other: impl AsyncRead + AsyncWrite,
+    server: Option<&Status>,
+) -> io::Result<()> {
+    let ((from_one, to_one), (from_other, to_other)) = (tokio::io::split(one), tokio::io::split(other));
+    tokio::select! {
+        result = copy(from_one, to_other, server) => result,
+        result = copy(from_other, to_one, server) => result,
+    }
+}
+
+async fn copy(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    server: Option<&Status>,
+) -> io::Result<()> {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        let count = from.read(&mut buffer).await?;
+        if count == 0 {
+            return Ok(());
+        }
+        while server.is_some_and(|status| !status.is_valid()) {
+            sleep(RETRY_INTERVAL).await;
+        }
+        to.write_all(&buffer[..count]).await?;
+        to.flush().await?;
+    }
+}
+
+/// Returns true if the other end of a loopback connection belongs to root or to the kernel.
+fn is_from_root(socket: &TcpStream) -> io::Result<bool> {
+    let (SocketAddr::V4(peer), SocketAddr::V4(own)) = (socket.peer_addr()?, socket.local_addr()?) else {
+        return Ok(false);
+    };
+    Ok(is_owned_by_root(&std::fs::read_to_string("/proc/net/tcp")?, peer, own))
+}
+
+/// Returns true if the `table` of `/proc/net/tcp` has an established socket of root from `local` to `remote`. The table also
+/// gives the user 0 to a socket that has been closed.
+fn is_owned_by_root(table: &str, local: SocketAddrV4, remote: SocketAddrV4) -> bool {
+    const ESTABLISHED: &str = "01";
+    #[expect(clippy::host_endian_bytes, reason = "the kernel prints the address as a number of this machine")]
+    let text = |it: SocketAddrV4| format!("{:08X}:{:04X}", u32::from_ne_bytes(it.ip().octets()), it.port());
+    let (local, remote) = (text(local), text(remote));
+    table.lines().any(|line| {
+        matches!(line.split_whitespace().collect::<Vec<_>>()[..],
+            [_, from, to, ESTABLISHED, _, _, _, "0", ..] if from == local && to == remote)
+    })
+}
