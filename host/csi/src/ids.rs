@@ -15,6 +15,8 @@ use crate::request::required;
 const RETAINED_PREFIX: &str = "csi_deleted-";
 /// Prefix of a snapshot that exists only while its volume is being cloned.
 const TEMPORARY_PREFIX: &str = "csi-clone-";
+/// Prefix of a snapshot that the orchestrator has taken of several volumes at once.
+const GROUP_PREFIX: &str = "csi-group-";
 /// The longest name with which a [`SnapshotId`] fits into the specification's 128 bytes.
 const SNAPSHOT_NAME_BYTES_MAX: usize = 91;
 
@@ -49,6 +51,28 @@ pub fn is_retained(volume: &VolumeView) -> bool {
     volume.name.ends_with(&retained_name(volume.id))
 }
 
+/// Returns true if `name` is that of a [retained](is_retained) volume, or of a group that has only such volumes.
+pub fn is_retained_name(name: &str) -> bool {
+    name.rsplit_once(RETAINED_PREFIX).is_some_and(|(_, id)| Uuid::try_parse(id).is_ok())
+}
+
+/// Returns the ID of a new group snapshot. It is also the name of the cluster's snapshot.
+pub fn group_snapshot_id(requested_name: &str) -> Result<String> {
+    Ok(shortened(format!("{GROUP_PREFIX}{}", object_name(required("name", requested_name)?)?)))
+}
+
+/// Returns true if the snapshot with this name is a group snapshot.
+pub fn is_group_snapshot(name: &str) -> bool {
+    name.starts_with(GROUP_PREFIX)
+}
+
+fn shortened(name: String) -> String {
+    if name.len() <= SNAPSHOT_NAME_BYTES_MAX {
+        return name;
+    }
+    format!("{name:.48}--{}", Uuid::new_v5(&Uuid::nil(), name.as_bytes()).simple())
+}
+
 fn unreserved_name(requested: &str, reserved: &str) -> Result<String> {
     let name = object_name(requested)?;
     if name.starts_with(reserved) {
@@ -67,14 +91,13 @@ pub struct SnapshotId {
 impl SnapshotId {
     /// Returns the ID of a new snapshot.
     pub fn new(volume: Uuid, requested_name: &str) -> Result<Self> {
-        let mut name = unreserved_name(requested_name, TEMPORARY_PREFIX)?;
-        if is_automatic_snapshot(&name) {
-            return Err(Error::invalid(format!("the name {name} is reserved for automatic snapshots")));
+        let name = unreserved_name(requested_name, TEMPORARY_PREFIX)?;
+        if is_automatic_snapshot(&name) || is_group_snapshot(&name) {
+            return Err(Error::invalid(format!(
+                "the name {name} is reserved for automatic and group snapshots"
+            )));
         }
-        if name.len() > SNAPSHOT_NAME_BYTES_MAX {
-            name = format!("{name:.48}--{}", Uuid::new_v5(&Uuid::nil(), name.as_bytes()).simple());
-        }
-        Ok(Self { volume, name })
+        Ok(Self { volume, name: shortened(name) })
     }
 
     /// Returns the ID of the snapshot through which `volume` is cloned to the volume named `clone`.

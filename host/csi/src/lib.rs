@@ -6,6 +6,7 @@
 
 mod controller;
 mod error;
+mod grouping;
 mod ids;
 mod node;
 pub mod proto;

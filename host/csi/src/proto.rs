@@ -11,7 +11,7 @@ tonic::include_proto!("csi.v1");
 pub type Map = BTreeMap<String, String>;
 
 impl ServiceCapability {
-    /// Wraps a [`ControllerRpc`] or a [`NodeRpc`].
+    /// Wraps a [`ControllerRpc`], a [`GroupControllerRpc`] or a [`NodeRpc`].
     pub fn new(rpc: impl Into<i32>) -> Self {
         Self { rpc: Some(Feature { kind: rpc.into() }) }
     }

@@ -7,6 +7,7 @@ use ashlar_state::VOLUME_BYTES_MAX;
 use tonic::Code;
 
 use crate::error::{Error, Result};
+use crate::grouping::{CLAIM_KEY, NAMESPACE_KEY};
 use crate::proto::{CapacityRange, Map, Mode, VolumeCapability};
 
 /// Prefix of a page token. The ID of the page's first entry follows.
@@ -28,9 +29,19 @@ pub fn mount_point<'a>(field: &str, value: &'a str) -> Result<&'a Path> {
 }
 
 /// Returns the parameters without the metadata that Kubernetes adds.
-pub fn own_parameters(parameters: &Map) -> impl Iterator<Item = (&String, &String)> {
+fn own_parameters(parameters: &Map) -> impl Iterator<Item = (&String, &String)> {
     let prefixes = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
     parameters.iter().filter(move |(key, _)| !prefixes.iter().any(|prefix| key.starts_with(prefix)))
+}
+
+/// Checks the parameters of a snapshot or a group snapshot.
+pub fn check_snapshot_parameters(parameters: &Map) -> Result<()> {
+    match own_parameters(parameters).next() {
+        Some((key, _)) => {
+            Err(Error::invalid(format!("the parameter `{key:.80}` is unknown; snapshots have none")))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Parses the parameters or the context of a volume.
@@ -45,10 +56,8 @@ pub fn volume_options(parameters: &Map) -> Result<VolumeOptions> {
 pub fn creation_options(parameters: &Map, mutable: &Map) -> Result<VolumeOptions> {
     // These keys make sense only together.
     const RELATED: [[&str; 2]; 2] = [["replicas", "ec"], ["snapshot-every", "snapshot-keep"]];
-    const CLAIM_LABELS: [(&str, &str); 2] = [
-        ("csi.storage.k8s.io/pvc/name", "kubernetes.io/claim"),
-        ("csi.storage.k8s.io/pvc/namespace", "kubernetes.io/namespace"),
-    ];
+    const CLAIM_LABELS: [(&str, &str); 2] =
+        [(CLAIM_KEY, "kubernetes.io/claim"), (NAMESPACE_KEY, "kubernetes.io/namespace")];
     let mut merged = parameters.clone();
     for keys in RELATED.iter().filter(|keys| keys.iter().any(|key| mutable.contains_key(*key))) {
         merged.retain(|key, _| !keys.contains(&key.as_str()));

@@ -34,10 +34,12 @@ pub fn serve(
     if let Some(node) = &node {
         runtime.spawn(refresh_periodically(node.clone()));
     }
+    let controller = controller.map(Arc::new);
     let result = runtime.block_on(async {
         let server = tonic::transport::Server::builder()
             .add_service(identity_server::IdentityServer::new(Arc::new(Identity)))
-            .add_optional_service(controller.map(Arc::new).map(controller_server::ControllerServer::new))
+            .add_optional_service(controller.clone().map(controller_server::ControllerServer::new))
+            .add_optional_service(controller.map(group_controller_server::GroupControllerServer::new))
             .add_optional_service(node.map(node_server::NodeServer::new))
             .serve_with_incoming(UnixListenerStream::new(tokio::net::UnixListener::from_std(listener)?));
         tokio::select! {
@@ -108,6 +110,13 @@ delegate!(controller_server::Controller => Controller {
     controller_modify_volume(ControllerModifyVolumeRequest) -> ControllerModifyVolumeResponse;
 });
 
+delegate!(group_controller_server::GroupController => Controller {
+    group_controller_get_capabilities(GroupControllerGetCapabilitiesRequest) -> GroupControllerGetCapabilitiesResponse;
+    create_volume_group_snapshot(CreateVolumeGroupSnapshotRequest) -> VolumeGroupSnapshotResponse;
+    delete_volume_group_snapshot(VolumeGroupSnapshotRequest) -> DeleteVolumeGroupSnapshotResponse;
+    get_volume_group_snapshot(VolumeGroupSnapshotRequest) -> VolumeGroupSnapshotResponse;
+});
+
 delegate!(node_server::Node => Node {
     node_stage_volume(NodeStageVolumeRequest) -> NodeStageVolumeResponse;
     node_unstage_volume(NodeUnstageVolumeRequest) -> NodeUnstageVolumeResponse;
@@ -141,6 +150,7 @@ impl Identity {
         let online = Feature { kind: VolumeExpansion::Online.into() };
         let capabilities = vec![
             service(PluginService::Controller),
+            service(PluginService::GroupController),
             service(PluginService::VolumeAccessibilityConstraints),
             PluginCapability { service: None, volume_expansion: Some(online) },
         ];

@@ -12,6 +12,7 @@ use std::thread;
 use ashlar_attach::{Cluster, FakeHost, Host as _, KeyDirectory, KeyKind, KeySeed};
 use ashlar_client::Client;
 use ashlar_csi::proto::controller_client::ControllerClient;
+use ashlar_csi::proto::group_controller_client::GroupControllerClient;
 use ashlar_csi::proto::node_client::NodeClient;
 use ashlar_csi::proto::*;
 use ashlar_csi::{Controller, Machine, NodeSettings};
@@ -214,6 +215,10 @@ pub struct Driver {
 impl Driver {
     pub fn controller(&self) -> ControllerClient<Channel> {
         ControllerClient::new(self.channel.clone())
+    }
+
+    pub fn groups(&self) -> GroupControllerClient<Channel> {
+        GroupControllerClient::new(self.channel.clone())
     }
 
     pub fn node(&self) -> NodeClient<Channel> {

@@ -2,6 +2,7 @@
 
 mod controller;
 pub mod fixture;
+mod groups;
 mod node;
 mod privileges;
 mod protection;

@@ -5,6 +5,7 @@ use ashlar_client::Client;
 
 use super::Cluster;
 use super::provision::incomplete_name;
+use crate::error::unless;
 use crate::{Error, ErrorKind, Result, VolumeOptions};
 
 /// The label of a group that names the driver to which its volumes belong.
@@ -58,10 +59,18 @@ impl Owner {
         Ok(owned)
     }
 
-    /// Fails with [`ErrorKind::Exists`] if another owner has the volume `name`, or is creating it.
+    /// Fails with [`ErrorKind::Exists`] if another owner has the volume `name`, is creating it, or has the group that it would join.
     pub fn check_name(&self, name: &str) -> Result<()> {
-        for name in [name, &incomplete_name(name)] {
-            if let Some(volume) = self.cluster.volume(name)?
+        let names = match name.split_once('/') {
+            Some((group, _)) => {
+                let group = unless(ErrorKind::NotFound, self.cluster.call(|client| client.group(group)))?;
+                // All volumes of a group have the same owner.
+                group.into_iter().flat_map(|it| it.volumes).take(1).collect()
+            }
+            None => vec![name.to_owned(), incomplete_name(name)],
+        };
+        for name in names {
+            if let Some(volume) = self.cluster.volume(&name)?
                 && !self.owns(&volume)?
             {
                 return Err(self.foreign(ErrorKind::Exists, &volume));

@@ -1,6 +1,6 @@
 //! Creation, expansion and deletion of volumes.
 //!
-//! A volume that takes several steps to create is named `NAME/incomplete` until a rename commits it.
+//! A volume that takes several steps to create has a [provisional name](incomplete_name) until a rename commits it.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,12 @@ use ashlar_api::{
 };
 use ashlar_client::Client;
 use ashlar_config::Bytes;
-use ashlar_state::{Name, SnapshotVolumeName, VOLUME_BYTES_MAX};
+use ashlar_state::{SnapshotVolumeName, VOLUME_BYTES_MAX, VolumeName};
 
 use super::policy::{check_backup, is_automatic_snapshot, set_limits_and_schedule, stop_mirror};
 use super::{Cluster, find_volume, publish};
 use crate::error::unless;
+use crate::names::hash;
 use crate::options::BACKUP_LABEL;
 use crate::{Error, ErrorKind, OWNER_LABEL, Result, SHARE_LABEL, Takeover, VolumeOptions};
 
@@ -24,8 +25,8 @@ const DEFAULT_SIZE_BYTES: u64 = 1 << 30;
 type Prepare<'a> = &'a dyn Fn(&VolumeView) -> Result<()>;
 
 impl Cluster {
-    /// Creates a volume in a group of its own, or returns the existing one. `preferred_node` gets the first
-    /// replica if it can.
+    /// Creates a volume, or returns the existing one. A plain `name` gets a group of its own. `GROUP/NAME` joins that group,
+    /// which is created if necessary. `preferred_node` gets the first replica of a new group if it can.
     ///
     /// Fails with [`ErrorKind::Exists`] if the existing volume is smaller, or has another policy or source.
     pub fn create(
@@ -117,8 +118,12 @@ impl Cluster {
     }
 }
 
+/// Returns the name of the volume `name` while it is incomplete. It is in the same group.
 pub(super) fn incomplete_name(name: &str) -> String {
-    format!("{name}/incomplete")
+    match name.split_once('/') {
+        Some((group, member)) => format!("{group}/incomplete-{}", hash(member).simple()),
+        None => format!("{name}/incomplete"),
+    }
 }
 
 fn check_size(name: &str, size_bytes: u64) -> Result<()> {
@@ -152,18 +157,19 @@ impl Creation<'_> {
 
     fn run(&self, prepare: Option<Prepare<'_>>) -> Result<VolumeView> {
         let (client, incomplete) = (self.client, incomplete_name(self.name));
-        Name::parse(self.name).map_err(|error| self.error(ErrorKind::Invalid, error))?;
+        let group =
+            VolumeName::parse(self.name).map_err(|error| self.error(ErrorKind::Invalid, error))?.group();
         self.options.size_bytes.map_or(Ok(()), |size_bytes| check_size(self.name, size_bytes))?;
         let members =
-            unless(ErrorKind::NotFound, client.group(self.name))?.map_or(Vec::new(), |it| it.volumes);
+            unless(ErrorKind::NotFound, client.group(group.as_str()))?.map_or(Vec::new(), |it| it.volumes);
         let is_new = !members.iter().any(|member| member == self.name);
         if is_new {
-            if members.iter().any(|member| *member != incomplete) {
+            if group.as_str() == self.name && members.iter().any(|member| *member != incomplete) {
                 return Err(self.error(ErrorKind::Exists, "a group of that name has other volumes"));
             }
             self.check_source()?;
             check_backup(client, &BTreeMap::new(), self.options)?;
-            if prepare.is_none() && self.options.snapshot.is_none() && members.is_empty() {
+            if prepare.is_none() && self.options.snapshot.is_none() && !members.contains(&incomplete) {
                 self.allocate(self.name)?;
             } else if let Err(error) = self.complete(&incomplete, prepare) {
                 // A retry resumes after an outage. The volume is attached while another host prepares it.
@@ -247,6 +253,13 @@ impl Creation<'_> {
 
     /// Creates or clones the volume under `name`, unless that exists.
     fn allocate(&self, name: &str) -> Result<()> {
+        let mut options = self.options.clone();
+        let source_group = options.snapshot.as_deref().and_then(|source| source.split('@').next());
+        if source_group == name.split('/').next() {
+            // A clone in the group of its snapshot takes no policy. The caller compares that of the group with the options.
+            options = VolumeOptions { snapshot: options.snapshot, ..VolumeOptions::default() };
+        }
+        let (class, node_selector) = options.devices();
         let VolumeOptions {
             size_bytes,
             replicas,
@@ -258,10 +271,9 @@ impl Creation<'_> {
             snapshot,
             mut labels,
             ..
-        } = self.options.clone();
+        } = options;
         labels.remove(BACKUP_LABEL);
         let (name, preferred_node) = (name.to_owned(), self.preferred_node.map(str::to_owned));
-        let (class, node_selector) = self.options.devices();
         let created = match snapshot {
             Some(from) => self.client.create_clone(&CloneVolumeRequest {
                 read_only: false,

@@ -1,5 +1,6 @@
 //! The controller service.
 
+mod group_snapshots;
 mod provision;
 mod snapshots;
 
@@ -11,6 +12,7 @@ use ashlar_state::{ChargeRate, DEVICES_MAX, DeviceClass, ErasureCode};
 use uuid::Uuid;
 
 use crate::error::{Error, Result, lock};
+use crate::grouping::Grouping;
 use crate::ids::{existing_volume_id, is_retained, live_volume, volume_id};
 use crate::proto::*;
 use crate::request::{Capability, Sizes, paginate, required, signed, volume_options};
@@ -199,7 +201,7 @@ impl Controller {
 
     /// Estimates how much data fits into the requested class and nodes with the requested redundancy, and into the project's quota.
     pub(crate) fn get_capacity(&self, request: GetCapacityRequest) -> Result<GetCapacityResponse> {
-        let options = volume_options(&request.parameters)?;
+        let options = volume_options(&Grouping::parse(&request.parameters)?.other_parameters)?;
         // Kubernetes sends a capability with the access mode UNKNOWN.
         let mut capabilities = request.volume_capabilities;
         capabilities.retain(|it| it.access_mode.as_ref().is_some_and(|access| access.mode != 0));

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_api::{UpdateGroupRequest, UpdateVolumeRequest, VolumeView};
+use ashlar_api::{GroupView, UpdateGroupRequest, UpdateVolumeRequest, VolumeView};
 use ashlar_attach::{Access, OWNER_LABEL, Takeover, VolumeOptions};
 use ashlar_state::STRIPED_BYTES_MIN;
 use tonic::Code;
+use uuid::Uuid;
 
 use super::Controller;
 use super::snapshots::{self, VolumeSnapshot};
 use crate::error::{Error, Result, lock};
+use crate::grouping::Grouping;
 use crate::ids::{self, SnapshotId, existing_volume_id};
 use crate::proto::*;
 use crate::request::{Capability, Sizes, creation_options};
@@ -22,7 +24,9 @@ const CONTEXT_KEYS: [&str; 2] = ["fs", "transport"];
 
 /// A validated `CreateVolume` request.
 struct NewVolume<'a> {
+    /// The volume's name in the cluster, and that of its group. They are equal unless the volume shares its group.
     name: String,
+    group: String,
     options: VolumeOptions,
     sizes: Sizes,
     /// The minimum size of its file system.
@@ -33,14 +37,18 @@ struct NewVolume<'a> {
 }
 
 impl<'a> NewVolume<'a> {
-    fn parse(request: &'a CreateVolumeRequest, prefix: &str, segments: &Map) -> Result<Self> {
-        let name = ids::volume_name(prefix, &request.name)?;
-        let options = creation_options(&request.parameters, &request.mutable_parameters)?;
+    fn parse(request: &'a CreateVolumeRequest, controller: &Controller) -> Result<Self> {
+        let Controller { cluster, prefix, segments, .. } = controller;
+        let own_name = ids::volume_name(prefix, &request.name)?;
+        let Grouping { group, other_parameters } = Grouping::parse(&request.parameters)?;
+        let shared_group = group.map(|group| ids::volume_name(prefix, &group)).transpose()?;
+        let options = creation_options(&other_parameters, &request.mutable_parameters)?;
         let capabilities = Capability::parse_all(&request.volume_capabilities, &options)?;
         let needed_bytes = capabilities.iter().map(Capability::min_bytes).max();
         let needed_bytes = needed_bytes.ok_or_else(|| Error::missing("volume_capabilities"))?;
         let sizes = Sizes::parse(request.capacity_range.as_ref())?;
-        let source = request.volume_content_source.as_ref().map(|it| parse_source(it, &name)).transpose()?;
+        let source =
+            request.volume_content_source.as_ref().map(|it| parse_source(it, &own_name)).transpose()?;
         let preferred_node = topology::place(segments, request.accessibility_requirements.as_ref())?;
         // A content source overrides the template of a storage class.
         let (snapshot, shared) =
@@ -52,7 +60,9 @@ impl<'a> NewVolume<'a> {
                 "a read-only volume would stay empty; give it a snapshot or a volume as its source",
             ));
         }
-        Ok(Self { name, options, sizes, needed_bytes, source, preferred_node })
+        let group = cluster.qualify(shared_group.as_ref().unwrap_or(&own_name))?;
+        let name = if shared_group.is_some() { format!("{group}/{own_name}") } else { group.clone() };
+        Ok(Self { name, group, options, sizes, needed_bytes, source, preferred_node })
     }
 
     /// Returns the size of a volume without a content source; `None` for that of its template.
@@ -81,9 +91,11 @@ fn parse_source(source: &VolumeContentSource, name: &str) -> Result<SnapshotId> 
 
 impl Controller {
     pub(crate) fn create_volume(&self, request: CreateVolumeRequest) -> Result<CreateVolumeResponse> {
-        let new = NewVolume::parse(&request, &self.prefix, &self.segments)?;
-        let new = NewVolume { name: self.cluster.qualify(&new.name)?, ..new };
+        let new = NewVolume::parse(&request, self)?;
         let _guard = lock(&self.locks, format!("volume {}", new.name))?;
+        // Waits, because the claims of one pod arrive together. No call waits for this lock while it holds one that this call
+        // may wait for.
+        let _group_guard = self.locks.lock(&format!("group {}", new.group));
         self.owner.check_name(&new.name)?;
         let volume = match new.source.as_ref().filter(|source| source.is_temporary()) {
             Some(temporary) => {
@@ -163,17 +175,43 @@ impl Controller {
         Ok(DeleteVolumeResponse {})
     }
 
+    /// Deletes the retained volumes in the group of the volume `id` that no permanent snapshot contains any more.
+    pub(super) fn release_retained(&self, id: Uuid) -> Result<()> {
+        let Some(volume) = self.find_volume(id)? else { return Ok(()) };
+        let mut names = self.cluster.call(|client| client.group(&volume.group))?.volumes;
+        names.retain(|name| ids::is_retained_name(name));
+        // A retry finds the group through `id`, so that volume goes last.
+        names.sort_by_key(|name| *name == volume.name);
+        for name in names {
+            if let Some(volume) =
+                self.cluster.volume(&name)?.filter(|it| ids::is_retained(it) && !it.protected)
+            {
+                self.delete_or_retain(&volume)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Deletes a volume. One that has permanent snapshots is retained for them, and deleted with the last.
-    pub(super) fn delete_or_retain(&self, volume: &VolumeView) -> Result<()> {
+    fn delete_or_retain(&self, volume: &VolumeView) -> Result<()> {
         ashlar_attach::Cluster::check_unprotected(volume)?;
         // The API addresses volumes by name, so the name must not be reused meanwhile.
         let _guard = lock(&self.locks, format!("volume {}", volume.name))?;
+        let _group_guard = lock(&self.locks, format!("group {}", volume.group))?;
         let has_permanent = |volume: &VolumeView| {
             snapshots::of_volume(&self.cluster, volume).map(|all| all.iter().any(|it| it.id.is_permanent()))
         };
-        let mut volume = volume.clone();
-        if has_permanent(&volume)? {
-            volume = self.retain(&volume)?;
+        let (mut volume, is_needed) = (volume.clone(), has_permanent(volume)?);
+        let group = self.cluster.call(|client| client.group(&volume.group))?;
+        let is_last = group.volumes.iter().all(|name| *name == volume.name || ids::is_retained_name(name));
+        if is_needed || (is_last && group.volumes.len() > 1) {
+            self.cluster.vacate(&volume, Takeover::Never)?;
+            if is_last {
+                volume = self.retire_group(&group, &volume)?;
+            }
+        }
+        if is_needed {
+            volume = self.retain(&volume, &group, is_last)?;
             // Another controller may have deleted the last snapshot before it could see the new name.
             if has_permanent(&volume)? {
                 tracing::info!(volume = %volume.id, "deleted volume retained for its snapshots");
@@ -185,27 +223,34 @@ impl Controller {
         Ok(())
     }
 
-    /// Frees the name of a volume, and all its data that no permanent snapshot contains.
-    fn retain(&self, volume: &VolumeView) -> Result<VolumeView> {
-        self.cluster.vacate(volume, Takeover::Never)?;
-        let group = self.cluster.call(|client| client.group(&volume.group))?;
-        // The other volumes of a group still need its protection.
-        let is_alone = group.volumes.len() == 1;
-        let name = if is_alone {
-            // No selector must find it any more.
-            let mut labels: BTreeMap<_, _> = group.labels.keys().map(|key| (key.clone(), None)).collect();
-            labels.insert(OWNER_LABEL.to_owned(), Some(self.owner.deleted_label()));
-            let request = UpdateGroupRequest { labels, ..Default::default() };
-            self.cluster.call(|client| client.update_group(&group.name, &request))?;
-            self.cluster.stop_protection(&group.name)?;
-            self.cluster.qualify(&ids::retained_name(volume.id))?
-        } else {
-            format!("{}/{}", group.name, ids::retained_name(volume.id))
-        };
-        let rename = UpdateVolumeRequest { name: Some(name), ..Default::default() };
-        // A repetition cannot rename another volume, because the new name is then taken.
-        let volume = self.cluster.call(|client| client.update_volume(&volume.name, &rename))?;
-        let is_spare = |it: &&VolumeSnapshot| it.id.is_temporary() || is_alone && !it.id.is_permanent();
+    /// Ends the protection of a group whose `last` volume in use is being deleted, and frees the group's name. Returns that volume.
+    fn retire_group(&self, group: &GroupView, last: &VolumeView) -> Result<VolumeView> {
+        // No selector must find it any more.
+        let mut labels: BTreeMap<_, _> = group.labels.keys().map(|key| (key.clone(), None)).collect();
+        labels.insert(OWNER_LABEL.to_owned(), Some(self.owner.deleted_label()));
+        let request = UpdateGroupRequest { labels, ..Default::default() };
+        self.cluster.call(|client| client.update_group(&group.name, &request))?;
+        self.cluster.stop_protection(&group.name)?;
+        if !ids::is_retained_name(&group.name) {
+            let name = self.cluster.qualify(&ids::retained_name(last.id))?;
+            // A repetition cannot rename another group, because the new name is then taken.
+            self.cluster.call(|client| client.rename_group(&group.name, &name))?;
+        }
+        let gone = || Error::new(Code::Aborted, format!("volume {} changed concurrently; retry", last.id));
+        self.cluster.volume_by_id(last.id)?.ok_or_else(gone)
+    }
+
+    /// Frees the name of a volume, and all its data that no permanent snapshot contains. Automatic snapshots stay as long as
+    /// another volume of the `group` is in use.
+    fn retain(&self, volume: &VolumeView, group: &GroupView, is_last: bool) -> Result<VolumeView> {
+        let mut volume = volume.clone();
+        if !ids::is_retained(&volume) {
+            let name = Some(format!("{}/{}", volume.group, ids::retained_name(volume.id)));
+            let rename = UpdateVolumeRequest { name, ..Default::default() };
+            // A repetition cannot rename another volume, because the new name is then taken.
+            volume = self.cluster.call(|client| client.update_volume(&volume.name, &rename))?;
+        }
+        let is_spare = |it: &&VolumeSnapshot| it.id.is_temporary() || is_last && !it.id.is_permanent();
         let all = snapshots::of_volume(&self.cluster, &volume)?;
         all.iter().filter(is_spare).try_for_each(|snapshot| snapshot.delete(&self.cluster))?;
         // Snapshots keep their own sizes.

@@ -9,9 +9,9 @@ use tonic::Code;
 
 use super::Controller;
 use crate::error::{Error, Result, lock, tolerate};
-use crate::ids::{SnapshotId, existing_volume_id, is_retained};
+use crate::ids::{SnapshotId, existing_volume_id, is_group_snapshot};
 use crate::proto::*;
-use crate::request::{own_parameters, paginate, required, signed};
+use crate::request::{check_snapshot_parameters, paginate, required, signed};
 
 /// One volume in a snapshot of its group.
 pub struct VolumeSnapshot {
@@ -23,13 +23,18 @@ pub struct VolumeSnapshot {
 }
 
 impl VolumeSnapshot {
-    fn describe(&self) -> Snapshot {
+    pub fn describe(&self) -> Snapshot {
         Snapshot {
             size_bytes: signed(self.size_bytes),
             snapshot_id: self.id.to_string(),
             source_volume_id: self.id.volume.to_string(),
             creation_time: Some((UNIX_EPOCH + Duration::from_millis(self.created_ms)).into()),
             ready_to_use: true,
+            group_snapshot_id: if is_group_snapshot(&self.id.name) {
+                self.id.name.clone()
+            } else {
+                String::new()
+            },
         }
     }
 
@@ -45,7 +50,8 @@ impl VolumeSnapshot {
     }
 }
 
-fn list(cluster: &Cluster, group: Option<&str>) -> Result<Vec<VolumeSnapshot>> {
+/// Returns the snapshots of the volumes of `group`, or of all volumes.
+pub fn list(cluster: &Cluster, group: Option<&str>) -> Result<Vec<VolumeSnapshot>> {
     let mut all = Vec::new();
     for snapshot in cluster.call(|client| client.snapshots(group))?.snapshots {
         all.extend(snapshot.volumes.iter().map(|volume| VolumeSnapshot {
@@ -97,9 +103,7 @@ impl Controller {
 
     pub(crate) fn create_snapshot(&self, request: CreateSnapshotRequest) -> Result<CreateSnapshotResponse> {
         let name = required("name", &request.name)?;
-        if let Some((key, _)) = own_parameters(&request.parameters).next() {
-            return Err(Error::invalid(format!("the parameter `{key:.80}` is unknown; snapshots have none")));
-        }
+        check_snapshot_parameters(&request.parameters)?;
         let id = SnapshotId::new(existing_volume_id(&request.source_volume_id)?, name)?;
         let _guards = (lock(&self.locks, format!("snapshot {}", id.name))?, lock(&self.locks, id.volume)?);
         self.find_volume(id.volume)?;
@@ -121,11 +125,17 @@ impl Controller {
     pub(crate) fn delete_snapshot(&self, request: DeleteSnapshotRequest) -> Result<DeleteSnapshotResponse> {
         if let Some(id) = SnapshotId::parse(&request.snapshot_id)? {
             let _guard = lock(&self.locks, id.volume)?;
-            self.remove_snapshot(&id)?;
-            tracing::info!(snapshot = %id, "snapshot deleted");
-            if let Some(volume) = self.find_volume(id.volume)?.filter(|it| is_retained(it) && !it.protected) {
-                self.delete_or_retain(&volume)?;
+            if !is_group_snapshot(&id.name) {
+                self.remove_snapshot(&id)?;
+                tracing::info!(snapshot = %id, "snapshot deleted");
+            } else if let Some(volume) = self.find_volume(id.volume)?
+                && find(&self.cluster, &volume, &id)?.is_some()
+            {
+                let cause =
+                    format!("snapshot {id} is part of the group snapshot {}; delete that instead", id.name);
+                return Err(Error::invalid(cause));
             }
+            self.release_retained(id.volume)?;
         }
         Ok(DeleteSnapshotResponse {})
     }
