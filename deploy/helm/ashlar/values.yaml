@@ -58,7 +58,7 @@ node:
     requests: { cpu: 10m, memory: 32Mi }
 
 storageClass:
-  # Empty creates neither a StorageClass nor a VolumeSnapshotClass.
+  # Empty creates neither a StorageClass nor the classes for snapshots and group snapshots.
   name: ashlar
   default: false
   reclaimPolicy: Delete

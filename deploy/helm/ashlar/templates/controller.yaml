@@ -4,7 +4,8 @@
   "provisioner" (list "--strict-topology" "--immediate-topology=false" "--extra-create-metadata")
   "attacher" (list)
   "resizer" (list "--handle-volume-inuse-error=false") }}
-{{- if .Values.driver.snapshots }}{{ $_ := set $sidecars "snapshotter" (list) }}{{ end }}
+{{- $groupSnapshots := printf "--feature-gates=CSIVolumeGroupSnapshot=%t" (.Capabilities.APIVersions.Has "groupsnapshot.storage.k8s.io/v1") }}
+{{- if .Values.driver.snapshots }}{{ $_ := set $sidecars "snapshotter" (list $groupSnapshots) }}{{ end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -30,15 +30,17 @@ parameters:
   {{ $key }}: {{ ternary (int64 $value) $value (kindIs "float64" $value) | quote }}
   {{- end }}
 {{- end }}
-{{- if and $.Values.driver.snapshots ($.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1") }}
+{{- range $kind, $api := dict "VolumeSnapshotClass" "snapshot.storage.k8s.io/v1" "VolumeGroupSnapshotClass" "groupsnapshot.storage.k8s.io/v1" }}
+{{- if and $.Values.driver.snapshots ($.Capabilities.APIVersions.Has $api) }}
 ---
-apiVersion: snapshot.storage.k8s.io/v1
-kind: VolumeSnapshotClass
+apiVersion: {{ $api }}
+kind: {{ $kind }}
 metadata:
-  name: {{ .name | quote }}
+  name: {{ $.Values.storageClass.name | quote }}
   labels: {{- include "ashlar.labels" $ | nindent 4 }}
 driver: csi.ashlar.io
-deletionPolicy: {{ .reclaimPolicy }}
+deletionPolicy: {{ $.Values.storageClass.reclaimPolicy }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
