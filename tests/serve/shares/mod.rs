@@ -231,6 +231,28 @@ fn a_docker_share_survives_the_death_and_the_departure_of_its_servers() {
     testbed.assert_nothing_is_left();
 }
 
+/// A new server must write its records, although the programs have left no space.
+#[test]
+#[ignore = "it copies 240 MiB; `scripts/test shares` runs it"]
+fn a_full_share_refuses_writes_and_still_fails_over() {
+    let Some(testbed) = &Testbed::start() else { return };
+    let [a, b] = ["a", "b"].map(|name| testbed.boot("docker", name));
+    a.docker("Create", "files", json!({ "shared": "true", "size": "300MiB", "fs": "xfs" })).unwrap();
+    for machine in [&a, &b] {
+        machine.docker("Mount", "files", Value::Null).unwrap();
+    }
+    a.write("before");
+    // XFS has taken 64 MiB for its journal.
+    let large = testbed.dir.image("large", 280 << 20);
+    assert!(!Command::new("nfs-cp").arg(large).arg(a.url("large")).output().unwrap().status.success());
+    assert!(testbed.is_served_by("a") && a.reads("before"));
+    drop(a);
+    testbed.node.wait_until("the other machine serves the share", || {
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        b.reads("before")
+    });
+}
+
 #[test]
 fn a_volume_with_other_contents_is_not_served_and_not_changed() {
     let Some(testbed) = &Testbed::start() else { return };
