@@ -56,7 +56,9 @@ subtest 'a failed update leaves the credentials' => sub {
 subtest 'the capacity is limited by the cluster, the redundancy and the quota' => sub {
     my ($total, $available, $used, $is_active) = $host->status;
     ok $is_active && $used == 0 && $total == $available;
-    ok $available > 4096 * MiB && $available < 8192 * MiB;
+    # The other test programs use the same node meanwhile, so two readings of its free space may differ.
+    my $is_whole_node = sub ($bytes) { $bytes > 4096 * MiB && $bytes < 8192 * MiB };
+    ok $is_whole_node->($available);
     {
         local $config->{'ashlar-replicas'} = 4;
         cmp_ok(($host->status)[1], '<', 2048 * MiB);
@@ -64,7 +66,7 @@ subtest 'the capacity is limited by the cluster, the redundancy and the quota' =
     for (['ashlar-class', qw(ssd hdd)], ['ashlar-node-selector', 'zone!=a,!edge', 'zone=a']) {
         my ($property, $matching, $other) = @$_;
         local $config->{$property} = $matching;
-        is(($host->status)[1], $available);
+        ok $is_whole_node->(($host->status)[1]);
         $config->{$property} = $other;
         is(($host->status)[1], 0);
     }
