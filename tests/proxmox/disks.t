@@ -27,10 +27,10 @@ subtest 'disks are allocated with the policy of the stanza, and listed' => sub {
     is $host->allocate(100), 'vm-100-disk-0';
     is $host->alloc_image(100, 'raw', undef, 528), 'vm-100-disk-1';
     is $host->alloc_image(1000, 'raw', 'vm-1000-cloudinit', 0.5), 'vm-1000-cloudinit';
-    my $group = admin(qw(group show disks.vm-100-disk-0));
+    my $group = admin(qw(group show disks.guest-100));
     is $group->{compression}, 'zstd';
     is_deeply [$group->@{qw(class node_selector)}], [qw(ssd !edge)];
-    is_deeply $group->{labels}, { 'ashlar.io/owner' => 'proxmox', 'proxmox/vmid' => 100 };
+    is_deeply $group->{labels}, { 'ashlar.io/owner' => 'proxmox', 'proxmox/kind' => 'guest' };
 
     is_deeply $host->names(100), [qw(vm-100-disk-0 vm-100-disk-1)];
     is_deeply $host->names(100, ['store:vm-1000-cloudinit']), ['vm-1000-cloudinit'];
@@ -41,10 +41,11 @@ subtest 'disks are allocated with the policy of the stanza, and listed' => sub {
     fails_with { $host->allocate(100, 'vm-100-disk-0') } qr/already exists/;
     fails_with { $host->allocate(100, $_) } qr/must start with 'vm-100-'/ for qw(vm-101-disk-0 base-100-disk-0);
     fails_with { $host->alloc_image(100, 'qcow2', undef, 1024) } qr/only the format raw/;
-    fails_with { $host->volume_size_info('vm-100-disk-9') } qr/there is no volume disks.vm-100-disk-9/;
-    admin(qw(group protect disks.vm-100-disk-1));
+    fails_with { $host->volume_size_info('vm-100-disk-9') } qr/there is no volume disks.guest-100\/vm-disk-9/;
+    admin(qw(group protect disks.guest-100));
     fails_with { $host->free_image('vm-100-disk-1') } qr/is protected, and is unchanged/;
-    admin(qw(group unprotect disks.vm-100-disk-1));
+    fails_with { $host->rename_volume('vm-100-disk-1', 101) } qr/is protected, and is unchanged/;
+    admin(qw(group unprotect disks.guest-100));
     $host->free_image($_) for qw(vm-100-disk-1 vm-100-disk-1 vm-1000-cloudinit);
     is_deeply $host->names, ['vm-100-disk-0'];
 };
@@ -56,33 +57,54 @@ subtest 'the other policies reach the cluster' => sub {
         fails_with { $host->allocate(101) } $error;
     }
     local $host->{config}{'ashlar-dedup'} = 'images';
-    is admin(qw(group show), 'disks.' . $host->allocate(101))->{dedup}, 'disks.images';
+    $host->allocate(101);
+    is admin(qw(group show disks.guest-101))->{dedup}, 'disks.images';
     $host->free_image('vm-101-disk-0');
+};
+
+subtest 'a further disk joins the group of its guest, whatever the stanza says by now' => sub {
+    admin(qw(volume create disks.guest-101/vm-disk-0 --size=8MiB --lanes=2));
+    local $host->{config}->@{qw(ashlar-replicas ashlar-compress)} = (4, 'lz4');
+    is scalar $host->volume_size_info($host->alloc_image(101, 'raw', undef, 528)), 4 * MiB;
+    is admin(qw(group show disks.guest-101))->{compression}, 'none';
+    local $host->{config}{'ashlar-encrypt'} = 1;
+    fails_with { $host->allocate(101) } qr/encrypt/;
+    $host->free_image("vm-101-disk-$_") for 0, 1;
 };
 
 subtest 'a volume without an owner is adopted, and that of another driver is not touched' => sub {
     admin(qw(volume create --size=1MiB), @$_)
-        for ['disks.vm-102-plain'], ['disks.other'], [qw(disks.vm-102-docker --label=ashlar.io/owner=docker)];
+        for ['disks.guest-102/vm-plain'], ['disks.other'], ['disks.guest-102-other/vm-plain'],
+        [qw(disks.guest-107/vm-docker --label=ashlar.io/owner=docker)];
     is_deeply $host->names, [qw(vm-100-disk-0 vm-102-plain)];
-    fails_with { $host->$_('vm-102-docker') } qr/belongs to docker/ for qw(free_image activate create_base);
-    ok $host->volume('vm-102-docker');
+    fails_with { $host->$_('vm-107-docker') } qr/belongs to docker/ for qw(free_image activate create_base);
+    fails_with { $host->allocate(107) } qr/belongs to docker/;
+    ok $host->volume('vm-107-docker');
     $host->free_image('vm-102-plain');
 };
 
-subtest 'a disk moves to another guest with its snapshots' => sub {
+subtest 'a disk moves into the group of another guest with its contents' => sub {
     write_file($host->activate('vm-100-disk-0'), 'golden');
-    $host->volume_snapshot('vm-100-disk-0', 'template');
-    is $host->rename_volume('vm-100-disk-0', 103), 'store:vm-103-disk-0';
+    $host->allocate(103);
+    is $host->rename_volume('vm-100-disk-0', 103), 'store:vm-103-disk-1';
     ok !-l $host->path('vm-100-disk-0');
-    is $host->volume('vm-103-disk-0')->{labels}{'proxmox/vmid'}, 103;
-    ok $host->volume_rollback_is_possible('vm-103-disk-0', 'template');
-    is $host->rename_volume('vm-103-disk-0', undef, 'vm-104-disk-0'), 'store:vm-104-disk-0';
+    is $host->rename_volume('vm-103-disk-1', undef, 'vm-104-disk-0'), 'store:vm-104-disk-0';
+    is_deeply $host->names, [qw(vm-103-disk-0 vm-104-disk-0)];
+    $host->volume_snapshot('vm-104-disk-0', 'template');
+};
+
+subtest 'a move whose deletion fails keeps both copies, and names the new one' => sub {
+    $host->install_command('[ "$1 $2" != "volume delete" ] || exit 1');
+    is $host->rename_volume('vm-103-disk-0', 108), 'store:vm-108-disk-0';
+    $host->install_command;
+    like "@Harness::WARNINGS", qr/vm-103-disk-0 has become vm-108-disk-0, but a copy may remain/;
+    is_deeply $host->names, [qw(vm-103-disk-0 vm-104-disk-0 vm-108-disk-0)];
 };
 
 subtest 'linked clones have the contents of their source, and outlive it' => sub {
     fails_with { $host->clone_image('vm-104-disk-0', 105) } qr/not a template/;
     # An earlier life as a template has left this.
-    admin(qw(snapshot create disks.vm-104-disk-0@template));
+    admin(qw(snapshot create disks.guest-104@template));
     write_file($host->activate('vm-104-disk-0'), 'silver');
     is $host->clone_image('vm-104-disk-0', 105, 'template'), 'vm-105-disk-0';
 
@@ -92,9 +114,10 @@ subtest 'linked clones have the contents of their source, and outlive it' => sub
     $host->volume_resize('base-104-disk-0', 9 * MiB, 0);
     is $host->clone_image('base-104-disk-0', 105), 'vm-105-disk-2';
     is_deeply [map { $_->{size} / MiB } $host->list_images(105)->@*], [8, 8, 9];
-    is $host->volume('vm-105-disk-1')->{labels}{'proxmox/vmid'}, 105;
+    admin(qw(volume create disks.guest-104/base-imported --size=1MiB));
+    is $host->clone_image('base-104-imported', 105), 'vm-105-disk-3';
 
-    $host->free_image('base-104-disk-0');
+    $host->free_image($_) for qw(base-104-disk-0 base-104-imported);
     is_deeply [map { read_file($host->activate("vm-105-disk-$_"), 6) } 0, 1], [qw(golden silver)];
 };
 

@@ -61,7 +61,7 @@ subtest 'a guest that starts after a recovery fences its former host, and gets a
     is substr(read_file($one->activate($disk)), $OFFSET, 5), 'moved';
     is $one->users($disk), 'one';
     ok !$is_old{ ($one->targets($disk))[0]{name} };
-    like "@Harness::WARNINGS", qr/fencing the other hosts off hosts.vm-100-disk-0/;
+    like "@Harness::WARNINGS", qr/fencing the other hosts off hosts.guest-100\/vm-disk-0/;
 
     $two->deactivate_volume($disk);
     ok !-l $two->path($disk);
@@ -86,22 +86,24 @@ subtest 'the host of a container deletes its disk, and another host then finds t
 };
 
 subtest 'the former name of a disk neither leads to it nor disconnects it' => sub {
-    is $one->rename_volume($disk, 101), 'store:vm-101-disk-0';
-    my $path = $two->activate('vm-101-disk-0');
+    is $one->rename_volume($disk, 100, 'vm-100-renamed'), 'store:vm-100-renamed';
+    my $path = $two->activate('vm-100-renamed');
     ok !-l $two->path($disk);
     $one->allocate(100);
     $two->deactivate_volume($disk);
     ok -b $path;
-    $two->free_image('vm-101-disk-0');
+    $two->free_image('vm-100-renamed');
     $two->activate($disk);
 };
 
-subtest 'a host drops the device of a renamed disk when a new disk has taken the name' => sub {
-    $one->rename_volume($disk, 101);
-    is $one->allocate(100), $disk;
-    $two->activate($disk);
-    is scalar(my @devices = glob "$two->{root}/dev/ashlar/*"), 1;
-    $one->free_image('vm-101-disk-0');
+subtest 'a host drops the device of a renamed or moved disk when a new disk has taken the name' => sub {
+    for my $name (qw(vm-100-renamed vm-101-moved)) {
+        $one->rename_volume($disk, undef, $name);
+        is $one->allocate(100), $disk;
+        $two->activate($disk);
+        is scalar(my @devices = glob "$two->{root}/dev/ashlar/*"), 1;
+        $one->free_image($name);
+    }
 };
 
 subtest 'a dead host does not hold a disk' => sub {
@@ -123,8 +125,9 @@ subtest 'all hosts read a template' => sub {
 subtest "an operator's target is never removed" => sub {
     $one->allocate(100);
     admin(qw(target create hosts.rescue));
-    admin(qw(target attach hosts.rescue), "hosts.$disk");
+    admin(qw(target attach hosts.rescue hosts.guest-100/vm-disk-0));
     fails_with { $one->$_($disk) } qr/hosts\.rescue/ for qw(activate free_image);
+    fails_with { $one->rename_volume($disk, 101) } qr/hosts\.rescue/;
     is_deeply [map { $_->{name} } $one->targets($disk)], ['hosts.rescue'];
 };
 

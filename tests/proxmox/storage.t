@@ -70,11 +70,11 @@ subtest 'the capacity is limited by the cluster, the redundancy and the quota' =
         $config->{$property} = $other;
         is(($host->status)[1], 0);
     }
-    # The disk of 8 MiB is charged 138 MiB, and one of 12 MiB would be charged 143 MiB.
+    # The disk of 8 MiB is charged 138 MiB, and another guest with 12 MiB would be charged 143 MiB.
     admin(qw(project set storage --quota=281MiB));
     $host->allocate(100);
     is_deeply [$host->status], [20 * MiB, 12 * MiB, 8 * MiB, 1];
-    fails_with { $host->alloc_image(100, 'raw', undef, 16 << 10) } qr/\Acannot create volume .*quota.*\n\z/;
+    fails_with { $host->alloc_image(101, 'raw', undef, 16 << 10) } qr/\Acannot create volume .*quota.*\n\z/;
     admin(qw(project set storage --quota=4MiB));
     is_deeply [$host->status], [8 * MiB, 0, 8 * MiB, 1];
 };

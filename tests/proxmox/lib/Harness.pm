@@ -149,8 +149,10 @@ sub connections($self) {
 
 sub power_off($self) { system($fake_kernel, $self->{root}, 'power-off') == 0 or die 'cannot power off' }
 
-# Returns the view of a disk's volume.
-sub volume($self, $name) { return admin(qw(volume show), "$self->{config}{'ashlar-project'}.$name") }
+# Returns the view of the volume of a guest's disk.
+sub volume($self, $name) {
+    return admin(qw(volume show), "$self->{config}{'ashlar-project'}." . $name =~ s{\A(\w+)-(\d+)}{guest-$2/$1}r);
+}
 
 # Returns the views of the targets that have a disk.
 sub targets($self, $name) { return map { admin(qw(target show), $_->{target}) } $self->volume($name)->{attached}->@* }

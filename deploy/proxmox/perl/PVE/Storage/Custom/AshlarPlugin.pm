@@ -70,18 +70,18 @@ sub properties {
         'ashlar-ca' => $string->("The contents of the Ashlar cluster's ca.pem."),
         'ashlar-transport' => $string->('NVMe over TCP (nvme) or over RDMA.', enum => [qw(nvme rdma)]),
         'ashlar-replicas' =>
-            { type => 'integer', description => 'Number of replicas of new disks.', minimum => 1, maximum => 4 },
-        'ashlar-ec' => $string->('Erasure code of new disks, such as 4+2.', pattern => '[1-9][0-9]?\+[1-3]'),
+            { type => 'integer', description => 'Number of replicas of new guests.', minimum => 1, maximum => 4 },
+        'ashlar-ec' => $string->('Erasure code of new guests, such as 4+2.', pattern => '[1-9][0-9]?\+[1-3]'),
         'ashlar-failure-domain' => $string->(
-            'Failure domain of new disks: device, node, or a node label.', pattern => '\S+'),
+            'Failure domain of new guests: device, node, or a node label.', pattern => '\S+'),
         'ashlar-class' => $string->(
-            'Device class of new disks, such as nvme, flash or hdd.', pattern => '[a-z][a-z0-9_-]{0,23}'),
+            'Device class of new guests, such as nvme, flash or hdd.', pattern => '[a-z][a-z0-9_-]{0,23}'),
         'ashlar-node-selector' => $string->(
-            'Labels of the Ashlar nodes that store new disks, such as zone=a.', pattern => '\S{1,200}'),
-        'ashlar-compress' => $string->('Compression of new disks.', enum => [qw(none lz4 zstd)]),
+            'Labels of the Ashlar nodes that store new guests, such as zone=a.', pattern => '\S{1,200}'),
+        'ashlar-compress' => $string->('Compression of new guests.', enum => [qw(none lz4 zstd)]),
         'ashlar-dedup' => $string->(
-            "Dedup domain of new disks, without the project's prefix.", pattern => '[A-Za-z0-9._-]+'),
-        'ashlar-encrypt' => { type => 'boolean', description => 'Encrypt new disks at rest.' },
+            "Dedup domain of new guests, without the project's prefix.", pattern => '[A-Za-z0-9._-]+'),
+        'ashlar-encrypt' => { type => 'boolean', description => 'Encrypt new guests at rest.' },
     };
 }
 
@@ -214,7 +214,7 @@ sub create_base {
     my ($class, $id, $config, $name) = @_;
     my ($disk, $template) = map { disk($id, $config, $_) } $name, $name =~ s/\Avm-/base-/r;
     die "$name is already a template\n" if $disk->is_template;
-    $disk->rename_to($template, is_guest_here($disk));
+    $disk->rename_to($template, is_guest_here($disk), PVE::INotify::nodename());
     return $template->name;
 }
 
@@ -223,7 +223,7 @@ sub rename_volume {
     my $disk = disk($id, $config, $name);
     die "cannot rename $name: it is a template\n" if $disk->is_template;
     my $new = $class->_new_disk($id, $config, $vmid || ($class->parse_volname($new_name))[2], $new_name);
-    $disk->rename_to($new, is_guest_here($disk));
+    $disk->rename_to($new, is_guest_here($disk), PVE::INotify::nodename());
     return "$id:" . $new->name;
 }
 

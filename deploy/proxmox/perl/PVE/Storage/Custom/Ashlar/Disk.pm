@@ -1,4 +1,5 @@
-# A disk of a guest: a volume in a group of its own, and its connection to this host.
+# A disk of a guest: a volume in the group of that guest, and its connection to this host. The disk vm-100-disk-0 of the
+# project pve is the volume pve.guest-100/vm-disk-0.
 #
 # The only local state is links to devices: NAME while the disk is active, NAME@SNAPSHOT while a snapshot is, and .NAME
 # while the host is connected. A snapshot is a further namespace of that connection. See docs/design/proxmox.md.
@@ -8,15 +9,19 @@ use v5.36;
 
 use Fcntl qw(LOCK_EX LOCK_NB);
 use File::Path qw(make_path);
-use List::Util qw(any first);
+use List::Util qw(any first max);
 
 use PVE::Storage::Custom::Ashlar::Device qw(await_removal await_size user_of);
 
-my $NAME = qr/\A((vm|base)-([1-9][0-9]*)-[A-Za-z0-9._-]+)\z/;
+my $NAME = qr/\A((vm|base)-([1-9][0-9]*)-([A-Za-z0-9._-]+))\z/;
 my ($OWNER_LABEL, $OWNER) = ('ashlar.io/owner', 'proxmox');
-my $GUEST_LABEL = 'proxmox/vmid';
+my $KIND_LABEL = 'proxmox/kind';
+my $VOLUME_BYTES_MIN_PER_LANE = 2 << 20;
 # The snapshot from which a template is cloned. The snapshots of guests have the prefix `pve.`.
 my $TEMPLATE_SNAPSHOT = 'template';
+
+# The snapshots that this process has taken, by name. Each has its ID, and the volumes that have been given it.
+my %OWN_SNAPSHOTS;
 
 # Returns the untainted name, the ID of the guest, and whether it is a template. Dies if the name is invalid.
 sub parse_name($text) {
@@ -27,13 +32,21 @@ sub parse_name($text) {
 
 sub new($class, $storage, $text) {
     my ($name, $vmid, $is_template) = parse_name($text);
+    my $suffix = ($name =~ $NAME)[3];
+    # The memory of a suspended guest and the scratch disk of a backup must stay out of the guest's snapshots.
+    my $kind = $suffix =~ /\A(state|fleece)-/ ? $1 : 'guest';
+    my $group = $storage->project . ".guest-$vmid" . ($kind eq 'guest' ? '' : "-$suffix");
+    # Without the ID of the guest, so that a backup can be restored as another guest.
+    my $member = ($is_template ? 'base' : 'vm') . "-$suffix";
     return bless {
         storage => $storage,
         name => $name,
         vmid => $vmid,
         is_template => $is_template,
-        # The name of both the group and its volume.
-        group => $storage->project . ".$name",
+        kind => $kind,
+        group => $group,
+        member => $member,
+        volume => "$group/$member",
     }, $class;
 }
 
@@ -45,12 +58,19 @@ sub is_template($self) { return $self->{is_template} }
 
 # Returns the views of the storage's volumes, by the names of their disks.
 sub list($storage) {
-    my ($prefix, %volumes) = ($storage->project . '.');
+    my %volumes;
     for my $volume (grep { _is_ours($_) } $storage->run(qw(volume list))->{volumes}->@*) {
-        my ($name) = $volume->{name} =~ /\A\Q$prefix\E(.*)\z/s;
-        $volumes{$1} = $volume if defined $name && $name =~ $NAME;
+        $volumes{ $_->name } = $volume for _of_volume($storage, $volume->{name});
     }
     return \%volumes;
+}
+
+# Returns the disk whose volume has this name, or an empty list if there can be no such disk.
+sub _of_volume($storage, $volume_name) {
+    my ($vmid, $prefix, $suffix) = $volume_name =~ m{\.guest-([0-9]+)[^/]*/(vm|base)-(.+)\z} or return;
+    return if "$prefix-$vmid-$suffix" !~ $NAME;
+    my $disk = __PACKAGE__->new($storage, "$prefix-$vmid-$suffix");
+    return $disk->{volume} eq $volume_name ? $disk : ();
 }
 
 # A volume without an owner counts, so that an imported one is usable.
@@ -58,14 +78,14 @@ sub _is_ours($volume) { return ($volume->{labels}{$OWNER_LABEL} // $OWNER) eq $O
 
 # Returns the view of the volume, or undef if it does not exist.
 sub find($self) {
-    my $volume = $self->{storage}->run_if_exists(qw(volume show), $self->{group}) // return undef;
-    die "cannot use volume $self->{group}: it belongs to $volume->{labels}{$OWNER_LABEL}, and is unchanged\n"
+    my $volume = $self->{storage}->run_if_exists(qw(volume show), $self->{volume}) // return undef;
+    die "cannot use volume $self->{volume}: it belongs to $volume->{labels}{$OWNER_LABEL}, and is unchanged\n"
         if !_is_ours($volume);
     return $volume;
 }
 
 # Returns the view of the volume, which must exist.
-sub volume($self) { return $self->find // die "there is no volume $self->{group}\n" }
+sub volume($self) { return $self->find // die "there is no volume $self->{volume}\n" }
 
 # Returns the path of the block device of the disk, or of a snapshot. It exists while that is active.
 sub path($self, $snapshot = undef) {
@@ -79,21 +99,38 @@ sub _checked_snapshot($text) {
 
 sub _snapshot($self, $snapshot) { return "$self->{group}\@pve." . _checked_snapshot($snapshot) }
 
-# Returns the name of this volume within a snapshot. An operator may have added others to the group.
-sub _within($self, $full_snapshot) { return "$full_snapshot/$self->{group}" }
+# Returns the name of this volume within a snapshot of its group.
+sub _within($self, $full_snapshot) { return "$full_snapshot/$self->{member}" }
+
+# Returns this volume's entry in the view of a snapshot, or undef if the snapshot does not contain the volume.
+sub _entry_in($self, $view) { return first { $_->{volume} eq $self->{volume} } $view->{volumes}->@* }
 
 # --- creation and changes -------------------------------------------------------------------------------------------
 
-sub _creation_options($self, $preferred_node) {
+# Returns the view of the disk's group, or undef if the group does not exist yet.
+sub _find_group($self) {
+    my $group = $self->{storage}->run_if_exists(qw(group show), $self->{group}) // return undef;
+    die "cannot use group $self->{group}: it belongs to $group->{labels}{$OWNER_LABEL}, and is unchanged\n"
+        if !_is_ours($group);
+    return $group;
+}
+
+# A further disk of a guest gets the policy of the existing `$group`, even if the stanza has changed since. Only
+# encryption is always demanded, so that the cluster refuses the disk instead of storing it in plain text.
+sub _creation_options($self, $group, $preferred_node) {
+    my $storage = $self->{storage};
     return (
-        $self->{storage}->policy_options, "--prefer-node=$preferred_node",
-        "--label=$OWNER_LABEL=$OWNER", "--label=$GUEST_LABEL=$self->{vmid}",
+        $group ? () : ($storage->policy_options, "--prefer-node=$preferred_node"), $storage->encryption_options,
+        "--label=$OWNER_LABEL=$OWNER", "--label=$KIND_LABEL=$self->{kind}",
     );
 }
 
+# Creates the disk. A tiny disk, such as that for EFI variables, is enlarged if its group has several lanes.
 sub create($self, $bytes, $preferred_node) {
-    my @options = ("--size=${bytes}B", $self->_creation_options($preferred_node));
-    $self->{storage}->run(qw(volume create), $self->{group}, @options);
+    my $group = $self->_find_group;
+    $bytes = max($bytes, $group->{lanes} * $VOLUME_BYTES_MIN_PER_LANE) if $group && $group->{lanes} > 1;
+    my @options = ("--size=${bytes}B", $self->_creation_options($group, $preferred_node));
+    $self->{storage}->run(qw(volume create), $self->{volume}, @options);
 }
 
 # Creates `$clone` from a snapshot, or without one from this template.
@@ -102,12 +139,20 @@ sub clone_to($self, $clone, $snapshot, $preferred_node) {
     die "cannot clone $self->{name}: it is not a template, and no snapshot was named\n"
         if !$snapshot && !$self->{is_template};
     $self->volume;
-    my $source = $snapshot ? $self->_snapshot($snapshot) : "$self->{group}\@$TEMPLATE_SNAPSHOT";
-    # A template never changes, so its first clone can take the snapshot. An imported one has none before.
-    $storage->run(qw(snapshot create), $source)
-        if !$snapshot && !$storage->run_if_exists(qw(snapshot show), $source);
-    my @options = $clone->_creation_options($preferred_node);
-    $storage->run(qw(volume clone), $self->_within($source), $clone->{group}, @options);
+    my $source = $snapshot ? $self->_snapshot($snapshot) : $self->_template_snapshot;
+    my @options = $clone->_creation_options($clone->_find_group, $preferred_node);
+    $storage->run(qw(volume clone), $self->_within($source), $clone->{volume}, @options);
+}
+
+# Returns the snapshot from which this template is cloned. A template never changes, so its first clone can take the
+# snapshot. A disk that has been imported since is missing from the snapshot, and needs a new one.
+sub _template_snapshot($self) {
+    my $name = "$self->{group}\@$TEMPLATE_SNAPSHOT";
+    my $view = $self->{storage}->run_if_exists(qw(snapshot show), $name);
+    return $name if $view && $self->_entry_in($view);
+    $self->_forget_template_snapshot if $view;
+    $self->{storage}->run(qw(snapshot create), $name);
+    return $name;
 }
 
 # Makes later clones use a new snapshot. Existing ones keep their contents.
@@ -120,42 +165,67 @@ sub grow($self, $bytes) {
     my $lock = $self->_lock;
     $self->volume;
     $self->_forget_template_snapshot if $self->{is_template};
-    $self->{storage}->run(qw(volume resize), $self->{group}, "--size=${bytes}B");
+    $self->{storage}->run(qw(volume resize), $self->{volume}, "--size=${bytes}B");
     await_size($self->path, $bytes) if -e $self->path;
 }
 
 # Gives the disk the name of `$new`. See `_release` for `$may_fence`.
-sub rename_to($self, $new, $may_fence) {
-    my ($storage, $lock) = ($self->{storage}, $self->_lock);
-    $self->volume;
+sub rename_to($self, $new, $may_fence, $preferred_node) {
+    my ($lock, $volume) = ($self->_lock, $self->volume);
+    return $self->_move_to($new, $volume, $may_fence, $preferred_node) if $new->{group} ne $self->{group};
     $self->_release($may_fence);
     $self->_forget_template_snapshot;
-    $storage->run(qw(group rename), $self->{group}, $new->{group});
-    # The caller must learn the new name in any case, or the guest would lose its disk.
-    eval { $storage->run(qw(group label), $new->{group}, "$OWNER_LABEL=$OWNER", "$GUEST_LABEL=$new->{vmid}") }
-        or warn "$new->{group} was renamed, but its label $GUEST_LABEL may be outdated: $@";
+    $self->{storage}->run(qw(volume rename), $self->{volume}, $new->{volume});
 }
 
-# Deletes the disk with its snapshots, if it exists. Its clones stay.
+# A volume cannot change its group, so the disk becomes a clone in the group of `$new`, and the original is deleted.
+sub _move_to($self, $new, $volume, $may_fence, $preferred_node) {
+    my ($storage, @options) = ($self->{storage}, $new->_creation_options($new->_find_group, $preferred_node));
+    $self->_check_unprotected($volume);
+    $self->_release($may_fence);
+    # The clone would miss the later writes of an operator's host.
+    my ($attachment) = $self->volume->{attached}->@*;
+    die "cannot move $self->{name}: it is attached to target $attachment->{target}, and is unchanged\n" if $attachment;
+    $storage->run(qw(volume clone), $self->{volume}, $new->{volume}, @options);
+    # A deletion that has failed may still take effect. So the clone must stay, and the caller must learn its name.
+    eval { $storage->run_if_exists(qw(volume delete), $self->{volume}); 1 }
+        or warn "$self->{name} has become $new->{name}, but a copy may remain under the former name: $@";
+}
+
+# The cluster would refuse the deletion too, but only after the hosts have been fenced off.
+sub _check_unprotected($self, $volume) {
+    die "$self->{volume} or one of its snapshots is protected, and is unchanged\n" if $volume->{protected};
+}
+
+# Deletes the disk if it exists, also from the snapshots of its guest. Its clones stay.
 sub destroy($self, $may_fence) {
     my $lock = $self->_lock;
     my $volume = $self->find;
-    # The cluster would refuse too, but only after the hosts have been fenced off.
-    die "$self->{group} or one of its snapshots is protected, and is unchanged\n" if $volume && $volume->{protected};
+    $self->_check_unprotected($volume) if $volume;
     $self->_release($may_fence);
-    $self->{storage}->run_if_exists(qw(volume delete), $self->{group}) if $volume;
+    $self->{storage}->run_if_exists(qw(volume delete), $self->{volume}) if $volume;
 }
 
+# Proxmox VE asks for the snapshot of each disk in turn, from one process. The first request snapshots the whole group,
+# and the other disks are given that snapshot. A snapshot of another process is never reused, because it may be old:
+# its creation fails, as it does for a second request of one disk.
 sub create_snapshot($self, $snapshot) {
+    my ($storage, $name) = ($self->{storage}, $self->_snapshot($snapshot));
     $self->volume;
-    $self->{storage}->run(qw(snapshot create), $self->_snapshot($snapshot));
+    my $own = $OWN_SNAPSHOTS{$name};
+    if ($own && !$own->{given}{ $self->{volume} }++) {
+        my $view = $storage->run_if_exists(qw(snapshot show), $name);
+        return if $view && $view->{id} == $own->{id} && $self->_entry_in($view);
+    }
+    my $id = $storage->run(qw(snapshot create), $name)->{id};
+    $OWN_SNAPSHOTS{$name} = { id => $id, given => { $self->{volume} => 1 } };
 }
 
 # Returns the size that the disk has in a snapshot. Dies if that does not exist.
 sub snapshot_size($self, $snapshot) {
     my $view = $self->{storage}->run(qw(snapshot show), $self->_snapshot($snapshot));
-    my $member = first { $_->{volume} eq $self->{group} } $view->{volumes}->@*;
-    return $member ? $member->{size_bytes} : die "snapshot $view->{name} does not contain $self->{group}\n";
+    my $entry = $self->_entry_in($view) // die "snapshot $view->{name} does not contain $self->{volume}\n";
+    return $entry->{size_bytes};
 }
 
 sub roll_back($self, $snapshot, $may_fence) {
@@ -166,12 +236,23 @@ sub roll_back($self, $snapshot, $may_fence) {
     $self->{storage}->run(qw(snapshot restore), $self->_within($self->_snapshot($snapshot)));
 }
 
-# Deletes a snapshot if it exists. Proxmox VE often leaves it active, also on other hosts.
+# Deletes a snapshot of the guest, with all its disks, if it exists. Proxmox VE then asks the same for the other disks.
 sub delete_snapshot($self, $snapshot) {
-    my ($lock, $name) = ($self->_lock, $self->_snapshot($snapshot));
+    my ($storage, $name) = ($self->{storage}, $self->_snapshot($snapshot));
+    $self->_release_snapshot($snapshot);
+    my $view = $storage->run_if_exists(qw(snapshot show), $name) // return;
+    # A snapshot from before the creation of this disk is not the one that the caller means.
+    return if !$self->_entry_in($view);
+    my @others = grep { $_ ne $self->{volume} } map { $_->{volume} } $view->{volumes}->@*;
+    $_->_release_snapshot($snapshot) for map { _of_volume($storage, $_) } @others;
+    $storage->run_if_exists(qw(snapshot delete), $name);
+}
+
+# Detaches a snapshot of this disk from all hosts. Proxmox VE often leaves it active.
+sub _release_snapshot($self, $snapshot) {
+    my ($lock, $name) = ($self->_lock, $self->_within($self->_snapshot($snapshot)));
     $self->_deactivate_snapshot($snapshot);
-    $self->_detach_where(sub ($namespace) { $namespace->{volume} eq $self->_within($name) });
-    $self->{storage}->run_if_exists(qw(snapshot delete), $name);
+    $self->_detach_where(sub ($namespace) { $namespace->{volume} eq $name });
 }
 
 # --- the connection -------------------------------------------------------------------------------------------------
@@ -199,7 +280,7 @@ sub activate($self, $snapshot, $may_fence) {
     # One of the publications is now this host's.
     return if !$may_fence || $self->{is_template} || !_publications($volume) || _publications($self->volume) < 2;
     return if any { user_of($_) } $self->_connection_link, $self->_snapshot_links;
-    warn "fencing the other hosts off $self->{group}\n";
+    warn "fencing the other hosts off $self->{volume}\n";
     $self->_release(1);
     # A new publication makes all gateways confirm the fence, and waits for the writes of the earlier ones.
     $connect->();
@@ -248,7 +329,7 @@ sub add_paths($self, $target) {
 sub _connect($self) {
     my $storage = $self->{storage};
     my @options = ($self->{is_template} ? '--read-only' : '--shared', $storage->connect_options);
-    return $storage->run(qw(volume connect), $self->{group}, $self->_state_option, @options)->{host};
+    return $storage->run(qw(volume connect), $self->{volume}, $self->_state_option, @options)->{host};
 }
 
 sub _disconnect($self) {
@@ -267,10 +348,10 @@ sub _connected_name($self) {
     my ($storage, $device) = ($self->{storage}, readlink $self->_connection_link);
     my $is_connected = sub ($volume) { return $storage->device($volume->{id}) eq $device };
     # The device must be removable while the cluster is down.
-    my $named = eval { $storage->run_if_exists(qw(volume show), $self->{group}) };
-    return $self->{group} if !$named || $is_connected->($named);
+    my $named = eval { $storage->run_if_exists(qw(volume show), $self->{volume}) };
+    return $self->{volume} if !$named || $is_connected->($named);
     my $renamed = first { $is_connected->($_) } $storage->run(qw(volume list))->{volumes}->@*;
-    return $renamed ? $renamed->{name} : $self->{group};
+    return $renamed ? $renamed->{name} : $self->{volume};
 }
 
 # Removes the links that remain of a volume that another host has renamed, before they lead to a device again.

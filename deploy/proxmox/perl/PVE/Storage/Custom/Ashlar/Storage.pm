@@ -64,15 +64,17 @@ sub connect_options($self) {
     return $transport ? "--transport=$transport" : ();
 }
 
-# Returns the options of `volume create` and `volume clone` that the stanza sets.
+# Returns the options of `volume create` and `volume clone` that the stanza sets for a new group.
 sub policy_options($self) {
     my $config = $self->{config};
     my @options = map { "--$_=" . $config->{"ashlar-$_"} }
         grep { defined $config->{"ashlar-$_"} } qw(replicas ec failure-domain class node-selector compress);
     push @options, "--dedup=$self->{project}.$config->{'ashlar-dedup'}" if defined $config->{'ashlar-dedup'};
-    push @options, '--encrypt' if $config->{'ashlar-encrypt'};
     return @options;
 }
+
+# Returns the option that encrypts a new group, and refuses an existing group that is not encrypted.
+sub encryption_options($self) { return $self->{config}{'ashlar-encrypt'} ? '--encrypt' : () }
 
 # Runs `ashlar` with these arguments, and returns its decoded output. Dies with its error message.
 sub run($self, @arguments) {
@@ -163,7 +165,7 @@ sub capacity($self) {
     $free = int($free * $cluster->{default_replicas} / $copies) if $copies;
 
     my $quota = $project->{quota_bytes} // return ($project->{stored_bytes}, $free);
-    # A new disk is charged 128 MiB for each replica or shard of its lane, and 5/4 of each copy of its size.
+    # The first disk of a guest is charged 128 MiB for each replica or shard of its lane, and 5/4 of each copy of its size.
     my $width = $data ? $data + $parity : $copies || $cluster->{default_replicas} || 1;
     my $left = max($quota - $project->{charged_bytes} - $width * (128 << 20), 0);
     return ($project->{provisioned_bytes}, min($free, int($left * 4 / 5 / ($copies || $width))));
