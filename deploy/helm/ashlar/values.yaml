@@ -82,6 +82,8 @@ storage:
   # Paths, patterns such as /dev/disk/by-id/nvme-SAMSUNG_*, or /var/lib/ashlar/FILE=SIZE. A suffix such as
   # ,archive sets the class of these devices, which is otherwise detected.
   devices: []
+  # The network for replication and for the I/O of all machines, such as 10.1.0.0/16. By default that of the kubelets.
+  network: ""
   # Further tables of the configuration, such as [reactors] and [memory].
   config: ""
   # A Secret whose key `master.key` is the output of `ashlar master-key generate`. Encryption needs it.

@@ -54,6 +54,7 @@ spec:
               valueFrom: { fieldRef: { fieldPath: status.hostIP } }
             - name: ASHLAR_REVISION
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['controller-revision-hash']" } }
+            - { name: ASHLAR_NETWORK, value: {{ $storage.network | quote }} }
             - { name: ASHLAR_DEVICES, value: {{ join " " $storage.devices | quote }} }
             - { name: ASHLAR_EXTRA_CONFIG, value: {{ $config | quote }} }
             {{- if $storage.caSecret }}
