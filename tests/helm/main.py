@@ -87,6 +87,7 @@ class Rendering(unittest.TestCase):
             ({}, "set either"),
             ({**EXTERNAL, **STORAGE}, "set either"),
             (with_storage(devices=[]), "storage.devices"),
+            (with_storage(network="eth1"), "network"),
             ({**EXTERNAL, "drivr": {}}, "drivr"),
             ({**EXTERNAL, "images": {"ashlar": "ashlar:latest"}}, "images"),
             ({**EXTERNAL, "images": {"attacher": "registry:5000/attacher"}}, "images"),
@@ -206,6 +207,71 @@ class Commands(unittest.TestCase):
         self.assertIn("master_key_file", tomllib.loads(text)["security"])
         (self.root / "extra.toml").write_text(text)
         self.assertTrue(self.succeeds(["ashlar", "config", "check", self.root / "extra.toml"]))
+
+    def configuration_on(self, network, addresses):
+        """Starts the storage pod's script on a machine with these addresses, and prints the node's configuration."""
+        [container] = pods(render(with_storage(network=network)))["ashlar-node"]["containers"]
+        env = {it["name"]: it.get("value", "192.0.2.1") for it in container["env"]}
+        script = f"""set -e
+            for address in {addresses}; do ip address add $address dev lo; done
+            mount -t tmpfs none /run && mount -t tmpfs none /var/lib
+            mkdir /run/bin /var/lib/ashlar && mount -t tmpfs none /var/lib/ashlar
+            ln -s {shutil.which("busybox")} /run/bin/ip
+            echo 'cat "$3"' >/run/bin/ashlar && chmod +x /run/bin/ashlar
+            PATH=/run/bin:$PATH ASHLAR_BOOTSTRAP_NODE=$ASHLAR_NODE_NAME {" ".join(container["command"])}"""
+        command = ["unshare", "--mount", "--net", "sh", "-c", script]
+        return subprocess.run(command, env={**self.env, **env}, capture_output=True, text=True, check=False)
+
+    def test_the_node_listens_on_the_storage_network_or_does_not_start(self):
+        addresses = "192.0.2.1/24 10.1.2.3/24 10.1.2.99/24 fd00:1::3/64"
+        for network, expected in ("", "192.0.2.1"), ("10.1.0.0/16", "10.1.2.3"), ("fd00:1::/48", "[fd00:1::3]"):
+            done = self.configuration_on(network, addresses)
+            config = tomllib.loads(done.stdout)
+            self.assertEqual(config["cluster"]["listen"], f"{expected}:7071", done.stderr)
+            self.assertEqual(config["nvmeof"]["listen"], [f"{expected}:4420"])
+        done = self.configuration_on("10.2.0.0/16", addresses)
+        self.assertEqual((done.returncode, done.stdout), (2, ""))
+        self.assertIn("no address in the storage network", done.stderr)
+
+    def test_restored_volumes_replace_those_of_the_saved_claims(self):
+        def ashlar(words):
+            return self.cluster("ashlar", *words.split(), "--output", "json", "--yes")
+
+        def rebind(*claims):
+            items = []
+            for claim, name in claims:
+                metadata = {"name": claim, "namespace": "shop", "uid": "old"}
+                bound = {"pv.kubernetes.io/bind-completed": "yes"}
+                csi = {"driver": "csi.ashlar.io", "volumeHandle": "old", "volumeAttributes": {"fs": "xfs"}}
+                volume = {"metadata": {"name": name, "uid": "old"}, "spec": {"claimRef": metadata, "csi": csi}}
+                items.append({"kind": "PersistentVolume", **volume, "status": {}})
+                claim = {"metadata": {**metadata, "annotations": bound}, "spec": {"volumeName": name}}
+                items.append({"kind": "PersistentVolumeClaim", **claim, "status": {}})
+            (self.root / "volumes.json").write_text(ashlar("volume list -l kubernetes.io/namespace=shop"))
+            command = ["jq", "--slurpfile", "ashlar", self.root / "volumes.json", "-f", ROOT / "deploy/helm/examples/rebind.jq"]
+            return subprocess.run(command, input=json.dumps({"items": items}), capture_output=True, text=True, check=False)
+
+        names = {"pvc-1": "csi-pvc-1", "pvc-2": "csi-shop_pg/csi-pvc-2", "pvc-11": "csi-shop_pg/csi-pvc-11"}
+        for name in names.values():
+            ashlar(f"volume create {name} --size 8MiB --label kubernetes.io/namespace=shop --label ashlar.io/owner=csi")
+        ashlar(f"backup repository add offsite file://{self.root}/backups --create")
+        ashlar("backup create -l kubernetes.io/namespace=shop")
+        for group in "csi-pvc-1", "csi-shop_pg":
+            ashlar(f"group delete {group}")
+        ashlar("backup restore -l kubernetes.io/namespace=shop")
+
+        done = rebind(*((f"claim-{it}", it) for it in names))
+        self.assertNotRegex(done.stdout, "old|bind-completed|status")
+        volumes = [it for it in json.loads(done.stdout)["items"] if it["kind"] == "PersistentVolume"]
+        self.assertEqual(len(volumes), len(names))
+        for volume in volumes:
+            view = json.loads(ashlar(f"volume show {names[volume['metadata']['name']]}"))
+            self.assertEqual(view["labels"]["ashlar.io/owner"], "csi")
+            self.assertEqual(volume["spec"]["csi"]["volumeHandle"], view["id"])
+        # Kubernetes must not start an application with some of its claims, or give it a new, empty one.
+        done = rebind(("one", "pvc-1"), ("lost", "pvc-3"))
+        self.assertEqual(done.stdout, "")
+        self.assertIn("0 volumes for the claim lost", done.stderr)
 
     def issue_secrets(self):
         job = next(pod for name, pod in pods(render(STORAGE)).items() if name.startswith("ashlar-tokens"))
