@@ -17,6 +17,8 @@ const RETAINED_PREFIX: &str = "csi_deleted-";
 const TEMPORARY_PREFIX: &str = "csi-clone-";
 /// Prefix of a snapshot that the orchestrator has taken of several volumes at once.
 const GROUP_PREFIX: &str = "csi-group-";
+/// Precedes the UUID of the source in the cluster's name for the snapshot of one volume in a shared group.
+const SOURCE_SEPARATOR: &str = ".of-";
 /// The longest name with which a [`SnapshotId`] fits into the specification's 128 bytes.
 const SNAPSHOT_NAME_BYTES_MAX: usize = 91;
 
@@ -66,6 +68,13 @@ pub fn is_group_snapshot(name: &str) -> bool {
     name.starts_with(GROUP_PREFIX)
 }
 
+/// Splits the cluster's name of a snapshot into the orchestrator's name and, if the name records one, the only volume that the
+/// orchestrator has asked for.
+pub fn split_source(name: &str) -> (&str, Option<Uuid>) {
+    let split = name.rsplit_once(SOURCE_SEPARATOR);
+    split.and_then(|(name, source)| Some((name, Some(Uuid::try_parse(source).ok()?)))).unwrap_or((name, None))
+}
+
 fn shortened(name: String) -> String {
     if name.len() <= SNAPSHOT_NAME_BYTES_MAX {
         return name;
@@ -92,9 +101,9 @@ impl SnapshotId {
     /// Returns the ID of a new snapshot.
     pub fn new(volume: Uuid, requested_name: &str) -> Result<Self> {
         let name = unreserved_name(requested_name, TEMPORARY_PREFIX)?;
-        if is_automatic_snapshot(&name) || is_group_snapshot(&name) {
+        if is_automatic_snapshot(&name) || is_group_snapshot(&name) || split_source(&name).1.is_some() {
             return Err(Error::invalid(format!(
-                "the name {name} is reserved for automatic and group snapshots"
+                "the name {name} is reserved for automatic snapshots and those of groups"
             )));
         }
         Ok(Self { volume, name: shortened(name) })
@@ -105,9 +114,20 @@ impl SnapshotId {
         Self { volume, name: format!("{TEMPORARY_PREFIX}{}", Uuid::new_v5(&volume, clone.as_bytes())) }
     }
 
-    /// Returns the ID of `volume` in `snapshot`.
-    pub fn of(snapshot: &SnapshotView, volume: Uuid) -> Self {
-        Self { volume, name: snapshot.name.rsplit('@').next().unwrap_or_default().to_owned() }
+    /// Returns the ID of `volume` in `snapshot`, or `None` if the orchestrator has taken that snapshot of another volume.
+    pub fn of(snapshot: &SnapshotView, volume: Uuid) -> Option<Self> {
+        let (name, source) = split_source(snapshot.name.rsplit('@').next().unwrap_or_default());
+        source.is_none_or(|source| source == volume).then(|| Self { volume, name: name.to_owned() })
+    }
+
+    /// Returns `GROUP@SNAPSHOT` for a new snapshot of `volume`. The cluster can only snapshot a whole group, so in a shared
+    /// group the name records which volume was meant.
+    pub fn cluster_name(&self, volume: &VolumeView) -> String {
+        let name = format!("{}@{}", volume.group, self.name);
+        if volume.name == volume.group || is_group_snapshot(&self.name) {
+            return name;
+        }
+        format!("{name}{SOURCE_SEPARATOR}{}", self.volume.simple())
     }
 
     /// Parses an ID. A malformed one yields `None`, because it names no snapshot.

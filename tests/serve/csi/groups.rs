@@ -143,7 +143,29 @@ async fn only_the_claims_of_one_group_are_snapshotted_together() {
     assert_eq!(csi.create(claim("shop", "data-mine", new_volume("v"))).await, Err(Code::AlreadyExists));
 }
 
-/// The snapshot of one claim contains the whole group, so it retains a deleted claim of that group too.
+/// The cluster snapshots the whole group, but the orchestrator has asked for one claim.
+#[tokio::test]
+async fn the_snapshot_of_one_claim_is_not_a_snapshot_of_the_others() {
+    let fixture = Fixture::new();
+    let csi = fixture.driver("a");
+    let (data, wal) = (csi.claim("shop", "data-pg-0").await, csi.claim("shop", "wal-pg-0").await);
+    let snapshot = csi.snapshot(&data, &"s".repeat(91)).await.unwrap();
+    let listed = async || {
+        let entries =
+            reply(csi.controller().list_snapshots(ListSnapshotsRequest::default()).await).unwrap().entries;
+        entries.into_iter().map(|it| it.snapshot.unwrap().snapshot_id).collect::<Vec<_>>()
+    };
+    assert_eq!(listed().await, [snapshot.as_str()]);
+    assert_eq!(csi.snapshot(&wal, &"s".repeat(91)).await, Err(Code::AlreadyExists));
+    csi.delete_snapshot(&snapshot.replace(&data, &wal)).await.unwrap();
+    csi.delete(&wal).await.unwrap();
+    assert_eq!(fixture.counts()[0], 1, "the deleted claim is not retained");
+    assert_eq!(listed().await, [snapshot.as_str()]);
+
+    let request = claim("shop", "wal-pg-0", new_clone("v", &snapshot));
+    assert_eq!(csi.create(request.clone()).await.unwrap(), csi.create(request).await.unwrap());
+}
+
 #[tokio::test]
 async fn one_claim_of_a_group_is_restored_and_the_last_snapshot_takes_the_group_with_it() {
     let fixture = Fixture::new();
@@ -162,7 +184,7 @@ async fn one_claim_of_a_group_is_restored_and_the_last_snapshot_takes_the_group_
 
     csi.delete(&wal).await.unwrap();
     csi.delete(&restored).await.unwrap();
-    assert!(fixture.group_of(&wal).starts_with("csi_deleted-"));
+    assert!(fixture.group_of(&data).starts_with("csi_deleted-"));
     csi.delete_snapshot(&snapshot).await.unwrap();
     fixture
         .node

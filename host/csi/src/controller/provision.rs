@@ -154,7 +154,7 @@ impl Controller {
         let origin = existing.cloned_from().and_then(|it| it.trim_end_matches(" (deleted)").split_once('@'));
         let has_source = match (&new.source, origin) {
             (Some(source), Some((group, name))) => {
-                name == source.name
+                ids::split_source(name).0 == source.name
                     && self.cluster.volume_by_id(source.volume)?.is_none_or(|it| it.group == group)
             }
             (Some(_), None) => false,

@@ -54,11 +54,13 @@ impl VolumeSnapshot {
 pub fn list(cluster: &Cluster, group: Option<&str>) -> Result<Vec<VolumeSnapshot>> {
     let mut all = Vec::new();
     for snapshot in cluster.call(|client| client.snapshots(group))?.snapshots {
-        all.extend(snapshot.volumes.iter().map(|volume| VolumeSnapshot {
-            id: SnapshotId::of(&snapshot, volume.volume_id),
-            cluster_name: snapshot.name.clone(),
-            size_bytes: volume.size_bytes,
-            created_ms: snapshot.created_ms,
+        all.extend(snapshot.volumes.iter().filter_map(|volume| {
+            Some(VolumeSnapshot {
+                id: SnapshotId::of(&snapshot, volume.volume_id)?,
+                cluster_name: snapshot.name.clone(),
+                size_bytes: volume.size_bytes,
+                created_ms: snapshot.created_ms,
+            })
         }));
     }
     Ok(all)
@@ -75,7 +77,7 @@ pub fn find(cluster: &Cluster, volume: &VolumeView, id: &SnapshotId) -> Result<O
 
 /// Creates a snapshot, unless it exists.
 pub fn create(cluster: &Cluster, volume: &VolumeView, id: &SnapshotId) -> Result<()> {
-    let name = format!("{}@{}", volume.group, id.name);
+    let name = id.cluster_name(volume);
     tolerate(ErrorKind::Exists, cluster.call(|client| client.create_snapshot(&name)))
 }
 
