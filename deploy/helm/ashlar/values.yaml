@@ -52,6 +52,8 @@ controller:
 
 node:
   kubeletDir: /var/lib/kubelet
+  # A machine whose driver is away for three times as long loses its locks in shares. A failover takes longer in proportion.
+  shareLease: 4s
   nodeSelector: { kubernetes.io/os: linux }
   tolerations: [{ operator: Exists }]
   resources:

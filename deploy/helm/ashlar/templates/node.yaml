@@ -32,6 +32,7 @@ spec:
             - --state-dir=/var/lib/ashlar-csi
             - --host-id=$(NODE_NAME)
             - --node=$(NODE_NAME)
+            - --share-lease={{ .Values.node.shareLease }}
             - --transport={{ .Values.driver.transport }}
             {{- range $key, $value := .Values.driver.topology }}
             - --topology={{ $key }}={{ $value }}
