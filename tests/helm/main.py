@@ -256,9 +256,11 @@ class Commands(unittest.TestCase):
             ashlar(f"volume create {name} --size 8MiB --label kubernetes.io/namespace=shop --label ashlar.io/owner=csi")
         ashlar(f"backup repository add offsite file://{self.root}/backups --create")
         ashlar("backup create -l kubernetes.io/namespace=shop")
-        for group in "csi-pvc-1", "csi-shop_pg":
-            ashlar(f"group delete {group}")
-        ashlar("backup restore -l kubernetes.io/namespace=shop")
+        ashlar("group delete csi-shop_pg")
+        # The driver does this to a deleted claim that has a snapshot.
+        ashlar("group label csi-pvc-1 kubernetes.io/namespace-")
+        ashlar("group rename csi-pvc-1 csi_deleted-1")
+        ashlar("backup restore -l kubernetes.io/namespace=shop --label kubernetes.io/namespace=shop")
 
         done = rebind(*((f"claim-{it}", it) for it in names))
         self.assertNotRegex(done.stdout, "old|bind-completed|status")
@@ -266,7 +268,8 @@ class Commands(unittest.TestCase):
         self.assertEqual(len(volumes), len(names))
         for volume in volumes:
             view = json.loads(ashlar(f"volume show {names[volume['metadata']['name']]}"))
-            self.assertEqual(view["labels"]["ashlar.io/owner"], "csi")
+            # The driver also takes a group without an owner, because its name has the driver's prefix.
+            self.assertEqual(view["labels"].get("ashlar.io/owner", "csi"), "csi")
             self.assertEqual(volume["spec"]["csi"]["volumeHandle"], view["id"])
         # Kubernetes must not start an application with some of its claims, or give it a new, empty one.
         done = rebind(("one", "pvc-1"), ("lost", "pvc-3"))
