@@ -49,7 +49,7 @@ pub fn reservation_record(data: &[u8]) {
     });
     let Ok(mut state) = serde_json::from_slice::<Reservations>(record) else { return };
     read_back(&state);
-    for action in actions.chunks_exact(4).take(600) {
+    for action in actions.as_chunks::<4>().0.iter().take(600) {
         let before = state.clone();
         let host = HostId([action[0] & 7; 16]);
         let acted = state.apply(host, self::action(action[1], u64::from(action[2]), action[3]));

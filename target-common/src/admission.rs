@@ -183,7 +183,7 @@ impl ConnectionPermit {
         // Evicted connections can keep the total above its limit for a moment.
         let take = |held: u32| share::fits(held as usize, 1, free.max(1)).then(|| held + 1);
         let is_charged =
-            self.counts.of(project).fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok();
+            self.counts.of(project).try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok();
         self.project = is_charged.then_some(project);
         is_charged
     }
@@ -201,7 +201,7 @@ impl ConnectionPermit {
     pub fn mark_discovery(&mut self) {
         let Some(source) = self.source.as_ref().filter(|_| !self.is_discovery) else { return };
         let take = |count| (count < source.discovery_max).then(|| count + 1);
-        if source.discovery.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
+        if source.discovery.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
             source.unauthenticated.fetch_sub(1, Ordering::Relaxed);
             self.is_discovery = true;
         }

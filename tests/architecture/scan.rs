@@ -108,7 +108,7 @@ fn raw_string(bytes: &[u8]) -> Option<usize> {
     if bytes.get(start) != Some(&b'"') {
         return None;
     }
-    let end: Vec<u8> = [b'"'].into_iter().chain(std::iter::repeat_n(b'#', hashes)).collect();
+    let end: Vec<u8> = std::iter::once(b'"').chain(std::iter::repeat_n(b'#', hashes)).collect();
     let body = &bytes[start + 1..];
     let at = body.windows(end.len()).position(|window| window == end);
     Some(at.map_or(bytes.len(), |at| start + 1 + at + end.len()))

@@ -120,8 +120,8 @@ pub struct Frame {
 impl Frame {
     pub fn encode(&self) -> Vec<u8> {
         let fields = (VERSION, self.cluster.0.to_le_bytes(), self.to, &self.message);
-        let out =
-            postcard::to_extend(&fields, Vec::with_capacity(96)).expect("every list has a known length");
+        let mut out = Vec::with_capacity(96);
+        postcard::to_extend(&fields, &mut out).expect("every list has a known length");
         assert!(out.len() <= FRAME_BYTES_MAX, "a frame of {} bytes", out.len());
         out
     }

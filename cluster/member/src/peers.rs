@@ -368,7 +368,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
     async fn probe_peers(self: &Rc<Self>) {
         let mut links = LinkMonitor::new(&self.endpoint);
         // Each node starts its search at another member.
-        for round in self.id.get() as usize * SEARCH_INTERVALS.. {
+        for round in self.id.get() as usize * SEARCH_INTERVALS..usize::MAX {
             self.peers.borrow_mut().retain(|node, _| !self.is_removed(*node));
             if self.has_valid_lease() {
                 self.gate.settle_removals();

@@ -249,7 +249,7 @@ impl<E: Env> Transport for Connection<E> {
                     first.slice(0, PADDING_END - padding),
                     first.slice(PADDING_END, first.len() - PADDING_END),
                 ];
-                let payload: SmallVec<[Buf; 4]> = around.into_iter().chain(others.iter().cloned()).collect();
+                let payload: SmallVec<Buf, 4> = around.into_iter().chain(others.iter().cloned()).collect();
                 self.call(header, &payload, ReplySpace::UpTo(0), completion);
             }
         }

@@ -34,7 +34,7 @@ pub(crate) const PADDING_END: usize = 4096;
 pub(crate) const PADDED_BYTES_MAX: usize = 16 << 10;
 
 /// Encoded bytes. Arguments need no allocation.
-pub(crate) type Bytes = SmallVec<[u8; ARGS_BYTES_MAX]>;
+pub(crate) type Bytes = SmallVec<u8, ARGS_BYTES_MAX>;
 
 /// A value with a wire format.
 pub(crate) trait Wire: Sized {

@@ -51,7 +51,7 @@ pub struct IoRequest {
 #[derive(Debug)]
 pub enum IoOperation {
     /// Appends the buffers as the writer of the epoch.
-    Append(Epoch, SmallVec<[Buf; 2]>),
+    Append(Epoch, SmallVec<Buf, 2>),
     /// Fills the buffer.
     Read(BufMut),
 }

@@ -205,7 +205,7 @@ impl Class {
         if self.unallocated.load(Ordering::SeqCst) <= reserved {
             return None;
         }
-        self.unallocated.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).ok()?;
+        self.unallocated.try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).ok()?;
         let chunk = from();
         if chunk.is_none() {
             self.unallocated.fetch_add(1, Ordering::SeqCst);

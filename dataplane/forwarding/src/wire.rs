@@ -104,8 +104,8 @@ pub(crate) enum Verdict {
 /// The arguments and the payload of a frame.
 #[derive(Default)]
 pub(crate) struct Encoded {
-    pub args: SmallVec<[u8; ARGS_BYTES_MAX]>,
-    pub payload: SmallVec<[Buf; 3]>,
+    pub args: SmallVec<u8, ARGS_BYTES_MAX>,
+    pub payload: SmallVec<Buf, 3>,
 }
 
 /// Encodes a message, sharing its buffers.
@@ -121,7 +121,7 @@ pub(crate) fn encode(message: &impl Wire) -> Encoded {
 
 /// Decodes a received message, taking over its buffers. Returns `None` if it is malformed.
 pub(crate) fn decode<T: Wire>(message: Message) -> Option<T> {
-    let payload: SmallVec<[Buf; 4]> = message.payload.into_iter().map(BufMut::freeze).collect();
+    let payload: SmallVec<Buf, 4> = message.payload.into_iter().map(BufMut::freeze).collect();
     decode_parts(&message.args, &payload)
 }
 
@@ -181,7 +181,7 @@ pub(crate) trait Wire: Sized {
 
 impl<const N: usize> Wire for [u8; N] {
     fn put(&self, out: &mut Encoded) {
-        out.args.extend_from_slice(self);
+        out.args.extend(self);
     }
 
     fn get(input: &mut Reader<'_>) -> Option<Self> {

@@ -22,7 +22,7 @@ pub(crate) const HEADER_BYTES: usize = size_of::<RawHeader>();
 const COST_BYTES_MIN: u32 = 4096;
 
 /// A received payload: 4 KiB aligned buffers, of which all but the last hold 1 MiB.
-pub type Payload = SmallVec<[BufMut; PAYLOAD_BYTES_MAX / MAX_BYTES]>;
+pub type Payload = SmallVec<BufMut, { PAYLOAD_BYTES_MAX / MAX_BYTES }>;
 
 /// A received request or reply.
 #[derive(Debug, Default)]

@@ -39,12 +39,12 @@ pub(crate) const fn mix(value: u64) -> u64 {
 #[must_use]
 pub fn digest(bytes: &[u8]) -> u64 {
     let mut hash = 0xA076_1D64_78BD_642F_u64 ^ bytes.len() as u64;
-    let mut chunks = bytes.chunks_exact(8);
-    for chunk in &mut chunks {
-        let word = u64::from_le_bytes(chunk.try_into().expect("chunks of 8 bytes"));
+    let (chunks, remainder) = bytes.as_chunks();
+    for chunk in chunks {
+        let word = u64::from_le_bytes(*chunk);
         hash = (hash ^ word).wrapping_mul(0xE703_7ED1_A0B4_28DB).rotate_left(31);
     }
-    for &byte in chunks.remainder() {
+    for &byte in remainder {
         hash = (hash ^ u64::from(byte)).wrapping_mul(0xE703_7ED1_A0B4_28DB).rotate_left(31);
     }
     mix(hash)

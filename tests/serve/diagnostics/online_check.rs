@@ -49,7 +49,7 @@ fn find(disk: &Path, with: u8) -> u64 {
     use std::os::unix::fs::FileExt;
     let mut bytes = vec![0; 256 << 20];
     std::fs::File::open(disk).unwrap().read_exact_at(&mut bytes, 0).unwrap();
-    let found = bytes.chunks_exact(4096).position(|block| block.iter().all(|byte| *byte == with));
+    let found = bytes.as_chunks::<4096>().0.iter().position(|block| block.iter().all(|byte| *byte == with));
     found.expect("the pattern is on the device") as u64 * 4096
 }
 

@@ -32,11 +32,11 @@ fn discover(addr: &str) -> Vec<(u8, String, String)> {
         let end = field.iter().position(|&byte| byte == 0 || byte == b' ').unwrap_or(field.len());
         String::from_utf8(field[..end].to_vec()).unwrap()
     };
-    let record = |record: &[u8]| {
+    let record = |record: &[u8; 1024]| {
         let address = format!("{}:{}", text(&record[512..768]), text(&record[32..64]));
         (record[2], address, text(&record[256..512]))
     };
-    log[1024..].chunks_exact(1024).take(records).map(record).collect()
+    log[1024..].as_chunks::<1024>().0.iter().take(records).map(record).collect()
 }
 
 #[test]

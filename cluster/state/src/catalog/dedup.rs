@@ -130,7 +130,7 @@ impl Catalog {
             size_bytes: Some(BLOCK_STORE_BYTES),
             block_size_bytes: Some(4096),
             compression: Some(compression),
-            replicas: Some(model.policy.replicas).filter(|_| model.policy.erasure_code.is_none()),
+            replicas: model.policy.erasure_code.is_none().then_some(model.policy.replicas),
             erasure_code: model.policy.erasure_code,
             // A later participant may have the default, which cannot be requested afterwards.
             min_replicas: Some(model.policy.min_replicas)

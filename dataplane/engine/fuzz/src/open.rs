@@ -44,7 +44,7 @@ impl Patch {
         [self.page, low, high, self.value]
     }
 
-    fn decode(bytes: &[u8]) -> Self {
+    fn decode(bytes: &[u8; Self::BYTES]) -> Self {
         Self { page: bytes[0], at: u16::from_le_bytes([bytes[1], bytes[2]]), value: bytes[3] }
     }
 }
@@ -113,7 +113,8 @@ thread_local! {
 /// number of patches gets its checksum recomputed.
 pub fn store_open(data: &[u8]) {
     let image = IMAGE.with_borrow_mut(|image| image.get_or_insert_with(|| run(None, make)).clone());
-    let patches: Vec<Patch> = data.chunks_exact(Patch::BYTES).take(64).map(Patch::decode).collect();
+    let patches: Vec<Patch> =
+        data.as_chunks::<{ Patch::BYTES }>().0.iter().take(64).map(Patch::decode).collect();
     run(Some(&image), |env, disk| async move {
         for page in 0..PAGES {
             let of_page: Vec<&Patch> =

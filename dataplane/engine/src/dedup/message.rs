@@ -225,7 +225,7 @@ impl Reply {
 }
 
 fn encode(message: &impl Serialize, data: &[u8]) -> Buf {
-    let mut out = postcard::to_extend(message, Vec::new()).expect("every list has a known length");
+    let mut out = postcard::to_vec(message).expect("every list has a known length");
     out.extend_from_slice(data);
     Buf::from_heap(out.into())
 }

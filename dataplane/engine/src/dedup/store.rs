@@ -223,9 +223,9 @@ impl<D: Disk> BlockStore<D> {
         let fingerprints = fingerprints_of(self.key, data).await;
         let _lock = self.header_lock.exclusive().await;
         let (mut numbers, mut left) = (BTreeMap::new(), Vec::new());
-        for (fingerprint, block) in fingerprints.iter().zip(data.chunks_exact(BLOCK_BYTES)) {
+        for (fingerprint, block) in fingerprints.iter().zip(data.as_chunks::<BLOCK_BYTES>().0) {
             if numbers.insert(*fingerprint, 0).is_none() {
-                left.push((*fingerprint, block));
+                left.push((*fingerprint, block.as_slice()));
             }
         }
         while !left.is_empty() {
@@ -352,7 +352,7 @@ const BLOCKS_PER_YIELD: usize = 32;
 /// Computes the fingerprint of each block of `data` for the store of lane `store`.
 pub async fn fingerprints_of(store: LaneKey, data: &[u8]) -> Vec<Fingerprint> {
     let mut fingerprints = Vec::with_capacity(data.len() / BLOCK_BYTES);
-    for (nth, block) in data.chunks_exact(BLOCK_BYTES).enumerate() {
+    for (nth, block) in data.as_chunks::<BLOCK_BYTES>().0.iter().enumerate() {
         if nth > 0 && nth.is_multiple_of(BLOCKS_PER_YIELD) {
             yield_now().await;
         }

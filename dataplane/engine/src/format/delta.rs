@@ -31,7 +31,7 @@ pub enum DeltaEvent {
         /// The first block.
         first: u64,
         /// The stored size and checksum of each block.
-        checksums: SmallVec<[BlockChecksum; 1]>,
+        checksums: SmallVec<BlockChecksum, 1>,
         /// The location of the data in the log.
         place: BlockLocation,
     },
@@ -146,7 +146,7 @@ fn event(fields: &mut Reader<'_>) -> Option<DeltaEvent> {
             let place = BlockLocation { segment: fields.segment()?, granule: fields.u32()? };
             let count = fields.count(CHECKSUM_BYTES).filter(|count| *count <= DATA_BLOCKS_MAX)?;
             let sum = |_| Some(BlockChecksum { granules: fields.u8()?, value: fields.u32()? });
-            let checksums = (0..count).map(sum).collect::<Option<SmallVec<_>>>()?;
+            let checksums = (0..count).map(sum).collect::<Option<SmallVec<_, _>>>()?;
             if !is_range(first, count as u64) || !is_valid_location(place, &checksums) {
                 return None;
             }

@@ -32,7 +32,7 @@ pub struct Target {
 }
 
 /// The relocation targets of a segment.
-pub type Targets = SmallVec<[Target; 2]>;
+pub type Targets = SmallVec<Target, 2>;
 
 /// Translates a relocated segment's positions, in granules. Positions that were dead at relocation have no
 /// translation.

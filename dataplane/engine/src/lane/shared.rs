@@ -186,7 +186,7 @@ impl Shared {
             Applied::Data { volume, first, checksums, place } => {
                 let birth = state.birth();
                 let mut position = place.granule;
-                let mut entries = smallvec::SmallVec::<[Entry; 16]>::new();
+                let mut entries = smallvec::SmallVec::<Entry, 16>::new();
                 for sum in checksums {
                     let address = crate::map::Address { segment: place.segment, position };
                     entries.push(Entry::new(address, sum.granules, sum.value, birth));

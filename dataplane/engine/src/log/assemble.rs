@@ -23,7 +23,7 @@ const COPY_BYTES_MAX: usize = 256 << 10;
 const PLAN: PoolPlan = PoolPlan { limits: [512, 256, 128, 64, 0] };
 
 /// The buffers of one record; usually just one.
-pub(super) type RecordBuffers = SmallVec<[Buf; 2]>;
+pub(super) type RecordBuffers = SmallVec<Buf, 2>;
 
 /// Assembles records, reusing its vectors between them.
 pub(super) struct Assembler {

@@ -24,7 +24,7 @@ pub enum Op {
         /// the stored blocks, concatenated at granule boundaries
         payload: Buf,
         /// one checksum per block; a hole ([`BlockChecksum::HOLE`]) has no bytes in the payload
-        checksums: SmallVec<[BlockChecksum; 4]>,
+        checksums: SmallVec<BlockChecksum, 4>,
         /// a control operation that follows in the same record, and is therefore atomic with the blocks
         control: Option<Arc<[u8]>>,
     },

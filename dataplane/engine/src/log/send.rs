@@ -274,7 +274,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         own: Option<Extent<'_>>,
         slots: &mut Slots<F>,
         attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
-    ) -> SmallVec<[SlotId; 4]> {
+    ) -> SmallVec<SlotId, 4> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
         let logged = ops.iter().filter_map(Queued::op);
@@ -334,7 +334,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         roll_request: Option<Queued>,
         slots: &mut Slots<F>,
         attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
-    ) -> SmallVec<[SlotId; 4]> {
+    ) -> SmallVec<SlotId, 4> {
         let next = std::mem::replace(&mut self.state.borrow_mut().preallocated, Preallocated::Missing);
         let next = next.ready().expect("rolling requires a preallocated segment");
         let mut request = self.state.borrow_mut().batch();
@@ -353,7 +353,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         request: Vec<Queued>,
         slots: &mut Slots<F>,
         attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
-    ) -> SmallVec<[SlotId; 4]> {
+    ) -> SmallVec<SlotId, 4> {
         let record = self.state.borrow().record.with_root(self.segments.next_version(), root);
         let ids = self.send_record(request, Some(Extent::Marker(&record.encode())), slots, attempt);
         let mut state = self.state.borrow_mut();
@@ -384,7 +384,7 @@ fn start<K: Clone, F: Future<Output = Completion>>(
     buffers: RecordBuffers,
     slots: &mut Slots<F>,
     attempt: &impl Fn(ReplicaAppend<K>) -> F,
-) -> SmallVec<[SlotId; 4]> {
+) -> SmallVec<SlotId, 4> {
     let broken = state.broken;
     let healthy = state.current.replicas.iter().filter(|replica| !broken.contains(replica.store_number));
     healthy

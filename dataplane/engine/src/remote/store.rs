@@ -235,7 +235,7 @@ impl Store {
             let doubts = self.doubts.get();
             let mut page = self.page(None).await?;
             let listing = Listing::AsOf { generation: page.generation };
-            let under = Some((page.fence, page.inventory)).filter(|_| page.fence == self.epoch.get());
+            let under = (page.fence == self.epoch.get()).then_some((page.fence, page.inventory));
             if under.is_some() && (self.listing.get(), self.listed_under.get()) == (listing, under) {
                 let newest = || self.chunks.borrow().keys().nth_back(PAGE_CHUNKS_MAX).copied();
                 page.last = page.last.and_then(|last| newest().max(Some(last)));

@@ -210,7 +210,7 @@ impl<C: Chunks> Segments<C> {
             Some(buf) => buf,
             None => heap_buffer(len).await,
         };
-        let (indexes, inputs): (SmallVec<[_; SHARDS_MAX]>, SmallVec<[_; SHARDS_MAX]>) =
+        let (indexes, inputs): (SmallVec<_, SHARDS_MAX>, SmallVec<_, SHARDS_MAX>) =
             sources.iter().map(|(index, buf)| (usize::from(*index), &buf[..])).unzip();
         code.decoder(&indexes, &[usize::from(*index)]).apply(&inputs, &mut [&mut out[..]]);
         Ok(out)

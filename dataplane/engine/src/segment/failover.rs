@@ -33,7 +33,7 @@ pub(super) struct ReadWatchdog {
     waiting: RefCell<Vec<Option<Waker>>>,
     free: RefCell<Vec<usize>>,
     started: WaitList,
-    devices: RefCell<SmallVec<[Uuid; 2]>>,
+    devices: RefCell<SmallVec<Uuid, 2>>,
 }
 
 impl ReadWatchdog {

@@ -86,7 +86,7 @@ pub struct Replica<K> {
 }
 
 /// The replicas of a segment, ordered by store number.
-pub type Replicas<K> = SmallVec<[Replica<K>; 2]>;
+pub type Replicas<K> = SmallVec<Replica<K>, 2>;
 
 /// A lane's segments. Clones share state.
 pub struct Segments<C: Chunks> {
@@ -666,7 +666,7 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the stores with a replica or a fallback of a segment, in read order.
     #[must_use]
-    pub fn read_order(&self, segment: SegmentId) -> SmallVec<[u8; REPLICAS_MAX]> {
+    pub fn read_order(&self, segment: SegmentId) -> SmallVec<u8, REPLICAS_MAX> {
         (0..self.chunks_found(segment)).filter_map(|nth| self.store_number_of(segment, nth)).collect()
     }
 

@@ -167,7 +167,7 @@ impl<C: Chunks> SegmentWriter<C> {
         let offset = self.end;
         let mut appends = Vec::new();
         if fits {
-            let mut stored = SmallVec::<[Buf; 4]>::new();
+            let mut stored = SmallVec::<Buf, 4>::new();
             for piece in data {
                 stored.push(self.segments.cipher().encrypted(self.segment, self.end, piece.clone()));
                 self.end += piece.len() as u32;

@@ -57,7 +57,7 @@ pub(crate) struct ChunkEntry {
     /// Offset and length of the last append.
     last: Cell<(u32, u32)>,
     /// Offsets of the appends in flight.
-    appending: RefCell<SmallVec<[u32; 4]>>,
+    appending: RefCell<SmallVec<u32, 4>>,
     reading: Cell<u32>,
     pub prefill: Prefill,
     /// True while the slot's header is being written.
@@ -306,7 +306,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         data: &[Buf],
     ) -> DetachOnDrop<Result<(), StoreError>> {
         let claim = self.claim(epoch, offset, data);
-        let data: SmallVec<[Buf; 4]> = match claim {
+        let data: SmallVec<Buf, 4> = match claim {
             Ok(Claim::Write(end)) => {
                 self.prefill_after(offset..end);
                 data.iter().filter(|piece| !piece.is_empty()).cloned().collect()

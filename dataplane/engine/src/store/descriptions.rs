@@ -22,7 +22,7 @@ use crate::format::store::{
 use crate::ids::{LaneKey, SegmentKind};
 
 /// The intact descriptions in the two header pages of a slot.
-type PagePair = SmallVec<[Arc<[u8]>; 2]>;
+type PagePair = SmallVec<Arc<[u8]>, 2>;
 
 /// The descriptions of the lanes of one store.
 #[derive(Default)]

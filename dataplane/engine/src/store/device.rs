@@ -122,7 +122,7 @@ impl<D: Disk> Device<D> {
     }
 
     /// Writes `pieces` back to back, like [`Self::write`].
-    pub async fn write_pieces(&self, mut at: u64, mut pieces: SmallVec<[Buf; 4]>) -> Result<(), StoreError> {
+    pub async fn write_pieces(&self, mut at: u64, mut pieces: SmallVec<Buf, 4>) -> Result<(), StoreError> {
         if pieces.len() == 1 {
             return self.write(at, pieces.remove(0)).await;
         }

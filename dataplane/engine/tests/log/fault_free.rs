@@ -62,7 +62,7 @@ fn buf(len: usize, fill: u8) -> BufMut {
 
 fn data(first: u64, blocks: usize, fill: u8) -> Op {
     let payload = buf(blocks * 4096, fill).freeze();
-    let checksums: SmallVec<[BlockChecksum; 4]> = payload
+    let checksums: SmallVec<BlockChecksum, 4> = payload
         .chunks(4096)
         .map(|block| BlockChecksum { value: SEED.checksum(block), granules: 64 })
         .collect();

@@ -85,7 +85,7 @@ impl Handshake {
     /// Atomically moves to the state that `next` returns, if any.
     fn transition(&self, next: impl Fn(State) -> Option<State>) {
         let next = |state: u8| next(STATES[usize::from(state)]).map(|state| state as u8);
-        let _ = self.0.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
+        let _ = self.0.state.try_update(Ordering::AcqRel, Ordering::Acquire, next);
     }
 
     /// Signals that the queue pair exists on the controller.

@@ -397,7 +397,7 @@ impl Harness {
             Pending { operation, lba, blocks, stamps, pages, offset, versions: self.oracle.versions() };
         let mut data = vec![0xA5; bytes];
         if matches!(operation, Operation::Write { .. }) {
-            for (block, stamp) in data.chunks_exact_mut(BLOCK).zip(&work.stamps) {
+            for (block, stamp) in data.as_chunks_mut::<BLOCK>().0.iter_mut().zip(&work.stamps) {
                 fill(block, *stamp);
             }
         }

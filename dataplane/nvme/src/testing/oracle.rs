@@ -110,7 +110,7 @@ impl Oracle {
 
 /// Fills a whole block with a pattern derived from `stamp`.
 pub(super) fn fill(block: &mut [u8], stamp: Stamp) {
-    for (at, word) in block.chunks_exact_mut(8).enumerate() {
+    for (at, word) in block.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         let mixed = if stamp == 0 { 0 } else { stamp ^ (at as u64) << 56 };
         word.copy_from_slice(&mixed.to_le_bytes());
     }

@@ -107,7 +107,7 @@ impl Bucket {
         let granules = if self.divisor == NANOS { amount } else { amount.div_ceil(SECTOR_BYTES) };
         let earned = self.earned(now);
         let take = |taken: u64| Some(taken.max(earned).saturating_add(granules));
-        let before = self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+        let before = self.taken.try_update(Ordering::Relaxed, Ordering::Relaxed, take);
         let before = before.unwrap_or_else(|taken| taken).max(earned);
         // The bucket must hold the whole request, or be full if the request exceeds the burst.
         let needed = before.saturating_add(granules.min(self.burst)).saturating_sub(self.burst);

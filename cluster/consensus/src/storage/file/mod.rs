@@ -250,8 +250,8 @@ fn verify(bytes: Vec<u8>) -> Result<(Database, u64), redb::Error> {
     drop(bytes);
     let mut copy = Builder::new().set_cache_size(CACHE_BYTES).create_with_backend(backend)?;
     copy.check_integrity()?;
-    let layout = copy.begin_read()?.open_table(META)?.get("format")?;
-    let layout = layout.and_then(|text| str::from_utf8(text.value()).ok()?.parse().ok());
+    let meta = copy.begin_read()?.open_table(META)?;
+    let layout = meta.get("format")?.and_then(|text| str::from_utf8(text.value()).ok()?.parse().ok());
     Ok((copy, layout.ok_or_else(|| io::Error::other("the layout version is missing"))?))
 }
 

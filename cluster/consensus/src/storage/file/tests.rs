@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::SeqCst;
 
 use ashlar_sim::Prng;
+use redb::BackendError;
 use tempfile::TempDir;
 
 use super::*;
@@ -38,25 +39,25 @@ pub struct FaultyBackend {
 }
 
 impl StorageBackend for FaultyBackend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.inner.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.inner.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.faults.check()?;
         self.inner.set_len(len)
     }
 
     /// These tests do not cover power loss, so a real sync would only slow them down.
-    fn sync_data(&self) -> io::Result<()> {
-        self.faults.check()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.faults.check()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.faults.check()?;
         self.inner.write(offset, data)
     }

@@ -217,7 +217,7 @@ pub(in crate::service) async fn renew_peer_certificate<E: Env>(
     replica: &Replica<E>,
     lifetime: Lifetime,
 ) -> Infallible {
-    let Some(port) = replica.member().data_port() else { return std::future::pending().await };
+    let Some(port) = replica.member().data_port() else { std::future::pending().await };
     let (control, identity) = (replica.handle(), port.identity());
     let expires_at_ms = || identity.certificate().expires_at_ms().unwrap_or(0);
     loop {

@@ -116,7 +116,7 @@ impl Rollout {
                     let admits_same_hosts = !has_other_keys
                         && has_same_rules(old, &subsystem)
                         && (&old_target.access, &old_target.listen) == (&target.access, &target.listen);
-                    (has_same_access(old, &subsystem), Some(old).filter(|_| !admits_same_hosts))
+                    (has_same_access(old, &subsystem), (!admits_same_hosts).then_some(old))
                 }
                 _ => (before == (None, None), None),
             };

@@ -214,7 +214,7 @@ impl HealingPlan {
             (group.replicas, group.min_replicas, group.is_thin) =
                 (code.replicas(&FailureDomain::Node), 2, true);
             // Some tests run only the first seed.
-            group.erasure_code = Some(code).filter(|_| rng.hits(Rate::percent(80)) || seed == 0);
+            group.erasure_code = (rng.hits(Rate::percent(80)) || seed == 0).then_some(code);
         }
         plan.cluster.has_disk_events = seed % 2 == 1;
         plan.cluster.nodes.iter_mut().for_each(|node| node.redundancy = 1);

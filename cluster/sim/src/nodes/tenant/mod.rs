@@ -394,7 +394,7 @@ impl Tenant {
         };
         NewVolume {
             compression: Some(self.plan.compression),
-            replicas: Some(self.plan.replicas).filter(|_| is_first && self.plan.erasure_code.is_none()),
+            replicas: (is_first && self.plan.erasure_code.is_none()).then_some(self.plan.replicas),
             erasure_code: self.plan.erasure_code.filter(|_| is_first),
             min_replicas: Some(self.plan.min_replicas)
                 .filter(|min| is_first && *min != super::plan::DEFAULT_MINIMUM),

@@ -134,7 +134,7 @@ impl Layout {
             misplaced: None,
         };
         let stores: Vec<_> = (0..).zip(nodes).map(store).collect();
-        let copyset = Some(stores.iter().map(|store| store.number).collect()).filter(|_| !nodes.is_empty());
+        let copyset = (!nodes.is_empty()).then(|| stores.iter().map(|store| store.number).collect());
         Self {
             last_number: (stores.len() as u8).saturating_sub(1),
             stores,

@@ -223,7 +223,7 @@ proptest! {
         for (number, (bytes, policy, pin)) in groups.into_iter().enumerate() {
             let (text, policy) = (format!("g{number}"), [THREE, ("node", 1), ("site", 2), ("site", 3), ("site", 4)][policy]);
             world.create(N1, &text, policy, bytes);
-            world.run(Action::PinGroup { group: name(&text), node: Some(NodeId(pin)).filter(|_| pin <= 8) });
+            world.run(Action::PinGroup { group: name(&text), node: (pin <= 8).then_some(NodeId(pin)) });
         }
         world.settle();
         world.stop(NodeId(lost), GRACE_MS);

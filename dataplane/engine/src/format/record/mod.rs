@@ -409,7 +409,9 @@ fn check_extents(bytes: &[u8], count: u32) -> Result<usize, RecordError> {
                     return Err(range);
                 }
                 let end = at + blocks as usize * CHECKSUM_BYTES;
-                for checksum in bytes.get(at..end).ok_or(RecordError::Extents)?.chunks_exact(CHECKSUM_BYTES) {
+                for checksum in
+                    bytes.get(at..end).ok_or(RecordError::Extents)?.as_chunks::<CHECKSUM_BYTES>().0
+                {
                     payload += usize::from(check_checksum_entry(checksum)?) * GRANULE_BYTES;
                 }
                 at = end;
@@ -545,9 +547,8 @@ impl<'a> Record<'a> {
                     let end = at + count as usize * CHECKSUM_BYTES;
                     checksums.clear();
                     checksums.extend(
-                        self.extents[at..end].chunks_exact(CHECKSUM_BYTES).map(|checksum| BlockChecksum {
-                            value: u32_at(checksum, 0),
-                            granules: checksum[4],
+                        self.extents[at..end].as_chunks::<CHECKSUM_BYTES>().0.iter().map(|checksum| {
+                            BlockChecksum { value: u32_at(checksum, 0), granules: checksum[4] }
                         }),
                     );
                     at = end;
@@ -592,7 +593,7 @@ pub fn verify_payload(record: &Record<'_>, bytes: &[u8]) -> Result<(), RecordErr
         let count = u32_at(extent, 16) as usize;
         if extent[0] == 1 {
             let end = at + count * CHECKSUM_BYTES;
-            for checksum in record.extents[at..end].chunks_exact(CHECKSUM_BYTES) {
+            for checksum in record.extents[at..end].as_chunks::<CHECKSUM_BYTES>().0 {
                 let block_end = payload_offset + usize::from(checksum[4]) * GRANULE_BYTES;
                 if record.checksum_seed().checksum(&bytes[payload_offset..block_end]) != u32_at(checksum, 0) {
                     return Err(RecordError::Payload(payload_offset));

@@ -27,8 +27,10 @@ const IS_ZSTD: u16 = 1 << 15;
 
 /// Computes the checksum of each block of `data`, for storing it uncompressed.
 #[must_use]
-pub fn checksums_of(seed: ChecksumSeed, data: &[u8]) -> SmallVec<[BlockChecksum; 4]> {
-    data.chunks_exact(BLOCK_BYTES)
+pub fn checksums_of(seed: ChecksumSeed, data: &[u8]) -> SmallVec<BlockChecksum, 4> {
+    data.as_chunks::<BLOCK_BYTES>()
+        .0
+        .iter()
         .map(|block| BlockChecksum { value: seed.checksum(block), granules: BLOCK_GRANULES })
         .collect()
 }
@@ -45,7 +47,7 @@ pub fn is_zero(data: &[u8]) -> bool {
 #[must_use]
 pub fn count_zero_blocks(data: &[u8]) -> (usize, usize) {
     let (mut all, mut longest, mut row) = (0, 0, 0);
-    for block in data.chunks_exact(BLOCK_BYTES) {
+    for block in data.as_chunks::<BLOCK_BYTES>().0 {
         row = if is_zero(block) { row + 1 } else { 0 };
         all += usize::from(row > 0);
         longest = longest.max(row);
@@ -58,7 +60,7 @@ pub struct Compressor {
     seed: ChecksumSeed,
     out: BufMut,
     end: usize,
-    checksums: SmallVec<[BlockChecksum; 4]>,
+    checksums: SmallVec<BlockChecksum, 4>,
     /// True if any block was compressed or omitted.
     is_smaller: bool,
     /// The bytes before the first such block. They are copied only if there is one.
@@ -74,7 +76,7 @@ impl Compressor {
 
     /// Compresses and appends the blocks of `data`.
     pub fn add(&mut self, method: Compression, data: &[u8], zstd: &mut Zstd) {
-        for block in data.chunks_exact(BLOCK_BYTES) {
+        for block in data.as_chunks::<BLOCK_BYTES>().0 {
             if is_zero(block) {
                 self.skip();
                 continue;
@@ -109,7 +111,7 @@ impl Compressor {
     /// Returns the stored form of `data`, whose blocks have all been added or skipped, and their checksums. That is
     /// `data` itself if no block was omitted or worth compressing.
     #[must_use]
-    pub fn finish(mut self, data: Buf) -> (Buf, SmallVec<[BlockChecksum; 4]>) {
+    pub fn finish(mut self, data: Buf) -> (Buf, SmallVec<BlockChecksum, 4>) {
         if !self.is_smaller {
             return (data, self.checksums);
         }
@@ -171,7 +173,7 @@ mod tests {
         data: &[u8],
         out: BufMut,
         zstd: &mut Zstd,
-    ) -> (Buf, SmallVec<[BlockChecksum; 4]>) {
+    ) -> (Buf, SmallVec<BlockChecksum, 4>) {
         let mut compressor = Compressor::new(SEED, out);
         compressor.add(method, data, zstd);
         compressor.finish(Buf::from_heap(data.into()))

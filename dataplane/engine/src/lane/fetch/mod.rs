@@ -257,7 +257,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         {
             return self.fetch_into(entries, run, buf, replica).await;
         }
-        for (entry, block) in entries.iter().zip(buf.chunks_exact_mut(BLOCK_BYTES)) {
+        for (entry, block) in entries.iter().zip(buf.as_chunks_mut::<BLOCK_BYTES>().0) {
             if entry.is_zero() {
                 block.fill(0);
             }
@@ -364,9 +364,10 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         match self.base.segments.read_from(run.segment, replica, run.start as u32, buf).await {
             Ok(buf) => {
                 let seed = self.base.checksum_seed();
-                let is_valid = |(entry, block): (&Entry, &[u8])| seed.checksum(block) == entry.checksum();
-                let all =
-                    self.skips_checksums() || entries.iter().zip(buf.chunks_exact(BLOCK_BYTES)).all(is_valid);
+                let is_valid =
+                    |(entry, block): (&Entry, &[u8; BLOCK_BYTES])| seed.checksum(block) == entry.checksum();
+                let all = self.skips_checksums()
+                    || entries.iter().zip(buf.as_chunks::<BLOCK_BYTES>().0).all(is_valid);
                 (buf, (!all).then_some(Fault::Checksum))
             }
             Err(error) => (self.pools.spare_buffer(len), Some(Fault::Store(error))),
@@ -407,7 +408,7 @@ fn decode_blocks(
     seed: ChecksumSeed,
     skip_checksums: bool,
 ) -> Option<()> {
-    for (entry, block) in entries.iter().zip(out.chunks_exact_mut(BLOCK_BYTES)) {
+    for (entry, block) in entries.iter().zip(out.as_chunks_mut::<BLOCK_BYTES>().0) {
         let (bytes, rest) = stored.split_at_checked(usize::from(entry.granules()) * GRANULE_BYTES)?;
         stored = rest;
         if seed.checksum(bytes) != entry.checksum() && !skip_checksums {

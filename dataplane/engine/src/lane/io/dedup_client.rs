@@ -129,7 +129,7 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
             return None;
         };
         let mut references = Vec::new();
-        for ((block, bytes), verdict) in (first..).zip(data.chunks_exact(BLOCK_BYTES)).zip(verdicts) {
+        for ((block, bytes), verdict) in (first..).zip(data.as_chunks::<BLOCK_BYTES>().0).zip(verdicts) {
             if let Verdict::Stored(store_block) = verdict
                 && !is_zero(bytes)
             {
@@ -198,10 +198,10 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
             Err(CallError::Failed(why)) => return Err(LaneError::Corrupt(format!("block store: {why}"))),
         };
         // The store has no block of zeros. It returns them for a freed block, whose checksum may have been forged.
-        let is_valid = |(entry, block): (&Entry, &[u8])| {
+        let is_valid = |(entry, block): (&Entry, &[u8; BLOCK_BYTES])| {
             self.base.checksum_seed().checksum(block) == entry.checksum() && !is_zero(block)
         };
-        if data.len() != out.len() || !entries.iter().zip(data.chunks_exact(BLOCK_BYTES)).all(is_valid) {
+        if data.len() != out.len() || !entries.iter().zip(data.as_chunks::<BLOCK_BYTES>().0).all(is_valid) {
             return Err(LaneError::Corrupt(format!("block store, near block {first}: checksum mismatch")));
         }
         memcpy::copy(CopyPath::LogRead, out, &data);

@@ -127,7 +127,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
             let mut compressor =
                 Compressor::new(seed, self.pools.buffers.compressed.alloc(data_bytes.max(1)).await);
             let mut references = references.iter().peekable();
-            for (nth, block) in (0_u64..).zip(data.chunks_exact(BLOCK_BYTES)) {
+            for (nth, block) in (0_u64..).zip(data.as_chunks::<BLOCK_BYTES>().0) {
                 if nth > 0 && nth.is_multiple_of(COMPRESSED_BLOCKS_PER_YIELD) {
                     // Compressing 1 MiB takes milliseconds, so let other tasks run.
                     yield_now().await;

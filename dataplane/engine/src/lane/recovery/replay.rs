@@ -232,7 +232,7 @@ mod tests {
 
     use ashlar_env::units::VolumeId;
     use proptest::prelude::*;
-    use smallvec::smallvec;
+    use smallvec::SmallVec;
 
     use super::*;
     use crate::log::{BlockChecksum, BlockLocation};
@@ -261,7 +261,7 @@ mod tests {
         DeltaEvent::Data {
             volume,
             first,
-            checksums: smallvec![BlockChecksum { granules: 64, value: 1 }],
+            checksums: SmallVec::from([BlockChecksum { granules: 64, value: 1 }]),
             place,
         }
     }

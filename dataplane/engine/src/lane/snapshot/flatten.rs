@@ -206,7 +206,7 @@ impl<E: Env, C: Chunks> Flattener<E, C> {
         let guard = self.range_locks.lock(volume, (first, end), true).await;
         let replace_equal = async {
             let own = self.reader.read_blocks(volume, first, buf).await?;
-            let pairs = own.chunks_exact(BLOCK_BYTES).zip(source.chunks_exact(BLOCK_BYTES));
+            let pairs = own.as_chunks::<BLOCK_BYTES>().0.iter().zip(source.as_chunks::<BLOCK_BYTES>().0);
             let mut equal = Vec::new();
             for ((block, entry), (own, source)) in (first..).zip(entries).zip(pairs) {
                 if own == source {

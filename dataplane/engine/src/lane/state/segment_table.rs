@@ -72,7 +72,7 @@ impl Segment {
 pub struct Table {
     segments: BTreeMap<SegmentId, Segment>,
     /// For each relocation target, the source segments whose data it stores.
-    sources: BTreeMap<SegmentId, SmallVec<[SegmentId; 4]>>,
+    sources: BTreeMap<SegmentId, SmallVec<SegmentId, 4>>,
     translations: Translations,
     /// The number of relocation sources.
     relocated: usize,
@@ -411,7 +411,7 @@ impl Table {
             *self.after_barrier.entry(id).or_default() += by;
         }
         if (before > 0) != (live > 0) {
-            let targets = Targets::from_slice(segment.targets());
+            let targets = Targets::from(segment.targets());
             targets.into_iter().map(|target| target.segment).chain([id]).for_each(|id| self.classify(id));
         }
         if live < 0 {
@@ -473,7 +473,7 @@ impl Table {
     /// Records that `victim` no longer stores data of `source`, and that the live part of it is at `moves`.
     pub fn relocate(&mut self, source: SegmentId, victim: SegmentId, mut moves: Vec<Run>) {
         let segment = self.get(source).expect("a relocation source is in the table");
-        let mut targets = Targets::from_slice(segment.targets());
+        let mut targets = Targets::from(segment.targets());
         self.relocated += usize::from(segment.has_chunks());
         targets.retain(|target| target.segment != victim);
         self.unlink(source, victim);

@@ -22,7 +22,7 @@ use crate::ids::{DeviceClass, LaneId};
 const FORMER_CLASS_TIME: Duration = Duration::from_secs(30);
 
 /// Some devices of a pool, in the order in which they were added.
-pub(super) type Members<E, D> = SmallVec<[Rc<PoolDevice<E, D>>; 16]>;
+pub(super) type Members<E, D> = SmallVec<Rc<PoolDevice<E, D>>, 16>;
 
 impl<E: Env, D: Disk> Pool<E, D> {
     /// Changes the class of `device`. Its chunks are leaving from now on, unless the class of their store includes the new one.

@@ -20,7 +20,7 @@ type Location<E, D> = Rc<ChunkLocation<E, D>>;
 
 /// The number of chunks per lane and store number. No count is 0, and lanes without chunks have no entry.
 #[derive(Default)]
-struct Counts(BTreeMap<LaneId, SmallVec<[(u8, u32); 3]>>);
+struct Counts(BTreeMap<LaneId, SmallVec<(u8, u32), 3>>);
 
 impl Counts {
     fn add(&mut self, lane: LaneId, store_number: u8, change: i32) {

@@ -115,7 +115,7 @@ struct PlacementHint {
     /// True if the writer itself asked for a slot of the reserve.
     is_urgent: bool,
     /// Devices to avoid.
-    avoid: SmallVec<[Uuid; 4]>,
+    avoid: SmallVec<Uuid, 4>,
     /// The class that the device must belong to.
     class: DeviceClass,
 }
@@ -404,7 +404,7 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
 
     /// Returns the devices of `class` on which a chunk creation or a fence has timed out, provided that another device of that
     /// class is responsive. They are avoided until that operation completes.
-    fn unresponsive_devices(&self, class: DeviceClass) -> SmallVec<[Uuid; 4]> {
+    fn unresponsive_devices(&self, class: DeviceClass) -> SmallVec<Uuid, 4> {
         let stores = self.members(class);
         let open = || stores.iter().filter(|store| store.is_open());
         let hangs =

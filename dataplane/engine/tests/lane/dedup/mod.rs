@@ -32,7 +32,7 @@ type Content = u64;
 fn block_of(content: Content) -> Vec<u8> {
     let mut state = content;
     let mut block = vec![0; BLOCK];
-    for word in block[..BLOCK / 2].chunks_exact_mut(8).filter(|_| content > 0) {
+    for word in block[..BLOCK / 2].as_chunks_mut::<8>().0.iter_mut().filter(|_| content > 0) {
         word.copy_from_slice(&state.to_le_bytes());
         state = state.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(0x1405_7B7E_F767_814F);
     }
@@ -48,12 +48,12 @@ async fn write(lane: &SimLane, volume: u32, first: u64, contents: &[Content]) ->
 async fn read(lane: &SimLane, volume: u32, first: u64, count: usize) -> Result<Vec<Content>, DiskError> {
     let buf = pool().try_alloc(count * BLOCK).unwrap();
     let data = lane.disk(volume, 4096).read(first * BLOCK as u64, buf).await?;
-    let content_of = |block: &[u8]| {
+    let content_of = |block: &[u8; BLOCK]| {
         let content = u64::from_le_bytes(block[..8].try_into().unwrap());
-        assert!(block == block_of(content), "a block was never written");
+        assert!(block[..] == block_of(content), "a block was never written");
         content
     };
-    Ok(data.chunks_exact(BLOCK).map(content_of).collect())
+    Ok(data.as_chunks::<BLOCK>().0.iter().map(content_of).collect())
 }
 
 const fn range(first: u64, count: u64) -> ByteRange {

@@ -218,7 +218,7 @@ fn wrong_data_in_the_store_is_not_returned_and_verification_finds_it() {
         write(&domain.lane(STORE.0), 1, 1, &[99]).await.unwrap();
         assert!(matches!(read(&domain.lane(1), 1, 0, 8).await, Err(DiskError::Medium(_))));
         let corruptions = domain.verify(1).await.corruptions;
-        assert_eq!(corruptions.iter().map(|it| it.blocks.clone()).collect::<Vec<_>>(), [0..=0]);
+        assert!(matches!(&corruptions[..], [only] if only.blocks == (0..=0)), "{corruptions:?}");
         // The corrupt block replaces no intact copy, inline or in a scan.
         write_image(&domain, 3, 0, &image(1)).await;
         domain.optimize().await.unwrap();

@@ -35,7 +35,10 @@ fn code(data: u8, parity: u8) -> Code {
 fn contents(block: usize, version: u64) -> Buf {
     let (mut buf, mut rng) =
         (pool().try_alloc(BLOCK_BYTES).unwrap(), Prng::split(version, "block", block as u64));
-    buf.chunks_exact_mut(4).for_each(|word| word.copy_from_slice(&(rng.below(1 << 32) as u32).to_le_bytes()));
+    buf.as_chunks_mut::<4>()
+        .0
+        .iter_mut()
+        .for_each(|word| word.copy_from_slice(&(rng.below(1 << 32) as u32).to_le_bytes()));
     buf.freeze()
 }
 

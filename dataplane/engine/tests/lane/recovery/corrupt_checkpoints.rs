@@ -28,7 +28,7 @@ async fn checkpoints(world: &World) -> BTreeMap<u64, Vec<u64>> {
     let mut found = BTreeMap::<u64, Vec<u64>>::new();
     for start in (0..DISK_BYTES).step_by(1 << 20) {
         let bytes = raw(world).read(start, pool.alloc(1 << 20).await).await.unwrap();
-        for (sector, at) in bytes.chunks_exact(512).zip((start..).step_by(512)) {
+        for (sector, at) in bytes.as_chunks::<512>().0.iter().zip((start..).step_by(512)) {
             if sector.starts_with(b"ASHLchk\n") {
                 let sequence = u64::from_le_bytes(sector[16..24].try_into().unwrap());
                 found.entry(sequence).or_default().push(at);

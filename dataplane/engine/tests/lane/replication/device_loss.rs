@@ -183,7 +183,9 @@ fn a_read_takes_a_damaged_block_from_a_stale_replica() {
         restart(&world, &[1]).await.unwrap().close().await.unwrap();
 
         let bytes = world.control.image(world.disks[0]).read(0, 8 << 20);
-        let at = bytes.chunks_exact(512).position(|sector| sector == [8; 512]).expect("it is there") * 512;
+        let at =
+            bytes.as_chunks::<512>().0.iter().position(|sector| *sector == [8; 512]).expect("it is there")
+                * 512;
         world.disk(0).write(at as u64, filled(512, 9), Durability::Fua).await.unwrap();
         let lane = restart(&world, &[]).await.unwrap();
         world.disk_states.iter().for_each(|disk| disk.holds_data.set(true));

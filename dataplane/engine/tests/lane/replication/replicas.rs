@@ -314,8 +314,13 @@ fn corruption_in_an_open_segment_is_repaired() {
 
         let (disk, wanted) = (env.open_disk(world.disks[1]), filled(4096, 7));
         let bytes = world.control.image(world.disks[1]).read(0, 8 << 20);
-        let at =
-            bytes.chunks_exact(512).position(|sector| *sector == wanted[..512]).expect("it is there") * 512;
+        let at = bytes
+            .as_chunks::<512>()
+            .0
+            .iter()
+            .position(|sector| *sector == wanted[..512])
+            .expect("it is there")
+            * 512;
         let mut sector = disk.read(at as u64, env.buffers().alloc(512).await).await.unwrap();
         sector[9] ^= 1;
         disk.write(at as u64, sector.freeze(), Durability::Fua).await.unwrap();

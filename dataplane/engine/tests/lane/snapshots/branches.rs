@@ -217,7 +217,8 @@ impl Model {
             self.lane.delete_volume(clone).await.unwrap();
             let current = &self.volumes[&of];
             let (changed, _) = self.lane.diff(of, number, None, 0, usize::MAX).await.unwrap();
-            for (block, (old, new)) in (0..).zip(expected.chunks_exact(4096).zip(current.chunks_exact(4096)))
+            for (block, (old, new)) in
+                (0..).zip(expected.as_chunks::<4096>().0.iter().zip(current.as_chunks::<4096>().0))
             {
                 let is_listed = changed.iter().any(|(first, count)| (*first..first + count).contains(&block));
                 assert!(old == new || is_listed, "the diff lacks block {block} of volume {of}");

@@ -173,15 +173,16 @@ impl Model {
             }
             nvm::WRITE => {
                 let bytes = self.transfer(command, vec![0; blocks as usize * BLOCK], false);
-                for (lba, block) in (lba..).zip(bytes.chunks_exact(BLOCK)) {
-                    self.write_block(lba, block.try_into().expect("a block"), durable);
+                for (lba, block) in (lba..).zip(bytes.as_chunks::<BLOCK>().0) {
+                    self.write_block(lba, *block, durable);
                 }
                 0
             }
             nvm::COMPARE => {
                 let bytes = self.transfer(command, vec![0; blocks as usize * BLOCK], false);
-                let same =
-                    (lba..).zip(bytes.chunks_exact(BLOCK)).all(|(lba, block)| self.read_block(lba) == block);
+                let same = (lba..)
+                    .zip(bytes.as_chunks::<BLOCK>().0)
+                    .all(|(lba, block)| self.read_block(lba) == *block);
                 if same { 0 } else { 0x4285 }
             }
             _ => 1,

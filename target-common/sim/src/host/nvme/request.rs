@@ -75,7 +75,7 @@ impl NvmeInitiator<'_> {
         get_log.cdw10 = U32::new(0x0C | 1 << 8 | (ANA_LOG_BYTES as u32 / 4 - 1) << 16);
         let log = self.call_expecting_success(&association.admin, get_log, Vec::new(), ANA_LOG_BYTES).await?;
         let count = u16::from_le_bytes([log.data[8], log.data[9]]).into();
-        let mut groups = log.data[16..].chunks_exact(32).take(count);
+        let mut groups = log.data[16..].as_chunks::<32>().0.iter().take(count);
         Some(groups.any(|group| u32_at(group, 0) == u32_at(&namespace, 92) && group[16] & 15 == 1))
     }
 }

@@ -8,7 +8,7 @@ use ashlar_env::buf::BufMut;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::{ATTEMPTS_MAX, CORRUPTIONS_MAX, Corruption, CorruptionLocation, Pass, Reference, Version};
 use crate::chunks::{Chunk, Chunks, StoreError};
@@ -40,7 +40,7 @@ struct Piece {
     start: usize,
     end: usize,
     /// For each item, its index in the window and its byte offset in the segment.
-    items: SmallVec<[(usize, usize); 8]>,
+    items: SmallVec<(usize, usize), 8>,
 }
 
 /// The result of reading an item from one replica.
@@ -121,7 +121,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                     piece.end = end;
                     piece.items.push((at, start));
                 }
-                _ => pieces.push(Piece { segment, start, end, items: SmallVec::from_slice(&[(at, start)]) }),
+                _ => pieces.push(Piece { segment, start, end, items: SmallVec::from([(at, start)]) }),
             }
         }
         (pieces, lost)
@@ -342,10 +342,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 impl<E: Env, C: Chunks> Verifier<E, C> {
     /// Returns the stores of `segment` in read order. An encoded segment counts as replica 0. So does
     /// a lost one, so that reading its items fails.
-    fn copies_of(&self, segment: SegmentId) -> SmallVec<[u8; REPLICAS_MAX]> {
+    fn copies_of(&self, segment: SegmentId) -> SmallVec<u8, REPLICAS_MAX> {
         let segments = &self.base.segments;
         if self.has_no_copy(segment) {
-            return smallvec![0];
+            return SmallVec::from([0]);
         }
         match segments.contains(segment) || segments.stripes().of(segment).is_none() {
             true => {
@@ -355,7 +355,7 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
                 order.retain(|index| replicas.is_empty() || replicas.contains(*index));
                 order
             }
-            false => smallvec![0],
+            false => SmallVec::from([0]),
         }
     }
 

@@ -192,7 +192,7 @@ impl Cluster {
         }
         self.mark(&format!("ending: {} nodes were replaced", lost.len()));
         lost.iter().for_each(|at| self.crash(*at));
-        let mut lane = Some(lane).filter(|_| !lost.contains(&self.owner));
+        let mut lane = (!lost.contains(&self.owner)).then_some(lane);
         if lane.is_none() {
             busy.set(0);
             self.reset_ledgers();
