@@ -26,6 +26,8 @@ pub const NFS_PORT: u16 = 2049;
 const FILES: &str = "files";
 const RECORDS: &str = ".ashlar-share";
 const RESERVE_BYTES: u64 = 2 << 20;
+/// Maximum number of files and directories in [`RECORDS`]. A client has a few.
+const RECORDS_MAX: usize = 100_000;
 
 /// Prepares Ganesha's namespaces, and then becomes Ganesha. An empty `/run` hides the machine's rpcbind and D-Bus, where
 /// Ganesha would take the place of another NFS server.
@@ -56,10 +58,17 @@ pub struct Layout {
 impl Layout {
     /// Opens the file system at `root`, and creates the directories if it is empty.
     ///
-    /// Fails with [`ErrorKind::Conflict`] if it has other files, which the clients would not see.
+    /// Fails with [`ErrorKind::Conflict`] if it has other files, which the clients would not see, or if its records lead
+    /// out of the volume.
     pub fn open(root: &Path) -> Result<Self> {
         let failed = |error| Error::io("prepare the share in", root, error);
         let this = Self { root: root.to_owned() };
+        if let Some(path) = this.find_foreign_entry().map_err(failed)? {
+            let cause = format!("{path:?} on the volume is neither a directory nor a regular file");
+            return Err(Error::new(ErrorKind::Conflict, "serve the share", cause)
+                .impact("the files are unchanged")
+                .hint("mount the volume as an ordinary one, and remove that entry"));
+        }
         if !this.record("").is_dir() {
             for entry in fs::read_dir(root).map_err(failed)? {
                 if entry.map_err(failed)?.file_name() != "lost+found" {
@@ -77,6 +86,35 @@ impl Layout {
         let directories = [this.record("v4recov"), this.record("v4old"), root.join(FILES)];
         directories.iter().try_for_each(fs::create_dir_all).map_err(failed)?;
         Ok(this)
+    }
+
+    /// Returns a symbolic link, a device or the like among the paths that this process and Ganesha use as root.
+    ///
+    /// A tenant can write any file system onto a volume before it becomes a share. A link in place of a record would make root
+    /// overwrite or delete a file of this machine. Nobody can add a link later, because clients see only the inside of `files`.
+    fn find_foreign_entry(&self) -> io::Result<Option<PathBuf>> {
+        let (mut pending, mut count) = (vec![PathBuf::from(RECORDS), PathBuf::from(FILES)], 0);
+        while let Some(path) = pending.pop() {
+            let kind = match fs::symlink_metadata(self.root.join(&path)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                metadata => metadata?.file_type(),
+            };
+            if !kind.is_dir() && !kind.is_file() {
+                return Ok(Some(path));
+            }
+            if kind.is_dir() && path != Path::new(FILES) {
+                for entry in fs::read_dir(self.root.join(&path))? {
+                    count += 1;
+                    if count > RECORDS_MAX {
+                        return Err(io::Error::other(format!(
+                            "{RECORDS} has more than {RECORDS_MAX} entries"
+                        )));
+                    }
+                    pending.push(path.join(entry?.file_name()));
+                }
+            }
+        }
+        Ok(None)
     }
 
     fn record(&self, name: &str) -> PathBuf {

@@ -10,7 +10,7 @@
 
 use std::fs::File;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use ashlar_state::{LeaseTerms, MemberKey};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::client::TlsStream;
 
@@ -32,8 +32,8 @@ use crate::tunnel::Tunnels;
 const READY: u8 = 1;
 const BUFFER_BYTES: usize = 128 << 10;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of connections of the kernel, and of connections whose peer has yet to prove that it is a member.
-const CONNECTIONS_MAX: usize = 64;
+/// Maximum number of connections whose peer has yet to prove that it is a member.
+const HANDSHAKES_MAX: usize = 64;
 
 /// A member probes its server this often per lease.
 pub const PROBES_PER_LEASE: u32 = 8;
@@ -73,20 +73,16 @@ impl Proxy {
     /// Serves the kernel on `local`, and the members on `public`, until the member has ended.
     pub async fn run(self, local: TcpListener, public: TcpListener) {
         let mut phase = self.status.phase.subscribe();
-        let this = &Arc::new(self);
+        let (this, mut handshakes) = (&Arc::new(self), Handshakes::default());
         tokio::select! {
-            () = accept_all(local, |socket, permit| this.clone().serve_kernel(socket, permit)) => {}
-            () = accept_all(public, |socket, permit| this.clone().serve_member(socket, permit)) => {}
+            () = accept_all(local, |socket, _| this.clone().serve_kernel(socket)) => {}
+            () = accept_all(public, |socket, peer| this.clone().serve_member(socket, handshakes.begin(peer))) => {}
             () = this.probe() => {}
             _ = phase.wait_for(|phase| matches!(phase, Phase::Ended)) => {}
         }
     }
 
-    async fn serve_kernel(
-        self: Arc<Self>,
-        socket: TcpStream,
-        _permit: OwnedSemaphorePermit,
-    ) -> io::Result<()> {
+    async fn serve_kernel(self: Arc<Self>, socket: TcpStream) -> io::Result<()> {
         // NFS believes the user IDs that a client states.
         if !is_from_root(&socket)? {
             tracing::warn!("refused a connection to a share from a local user other than root");
@@ -152,13 +148,15 @@ impl Proxy {
     async fn serve_member(
         self: Arc<Self>,
         socket: TcpStream,
-        permit: OwnedSemaphorePermit,
+        displaced: oneshot::Receiver<()>,
     ) -> io::Result<()> {
         let (mut shares, mut servers) = (self.status.share.subscribe(), self.status.nfs_server.subscribe());
         let Some(namespace) = servers.borrow_and_update().clone() else { return Ok(()) };
         let accept = self.tunnels.accept(socket, |key| lists(&self.status.share.borrow(), key));
-        let (mut tunnel, key) = timeout(self.lease, accept).await??;
-        drop(permit);
+        let (mut tunnel, key) = tokio::select! {
+            accepted = timeout(self.lease, accept) => accepted??,
+            _ = displaced => return Ok(()),
+        };
         let serve = async {
             let upstream = connect_within(namespace).await?;
             tunnel.write_u8(READY).await?;
@@ -174,24 +172,46 @@ impl Proxy {
     }
 }
 
-/// Runs `serve` for each connection, as a task of its own. Accepts only while fewer than [`CONNECTIONS_MAX`] hold their permit.
-async fn accept_all<F>(listener: TcpListener, serve: impl Fn(TcpStream, OwnedSemaphorePermit) -> F)
+/// The handshakes in progress, oldest first, with the addresses of their peers.
+#[derive(Default)]
+struct Handshakes(Vec<(IpAddr, oneshot::Sender<()>)>);
+
+impl Handshakes {
+    /// Adds a handshake, which lasts until the result is dropped. The result completes if the handshake must give way.
+    ///
+    /// At the limit, the address with the most handshakes loses its oldest. A stranger therefore displaces only itself.
+    fn begin(&mut self, peer: IpAddr) -> oneshot::Receiver<()> {
+        self.0.retain(|(_, sender)| !sender.is_closed());
+        let (sender, displaced) = oneshot::channel();
+        self.0.push((peer, sender));
+        if self.0.len() > HANDSHAKES_MAX {
+            let count = |index: &usize| self.0.iter().filter(|(peer, _)| *peer == self.0[*index].0).count();
+            let oldest = (0..self.0.len()).rev().max_by_key(count).expect("the list is not empty");
+            self.0.remove(oldest);
+        }
+        displaced
+    }
+}
+
+/// Runs `serve` for each connection and the address of its peer, as a task of its own.
+async fn accept_all<F>(listener: TcpListener, mut serve: impl FnMut(TcpStream, IpAddr) -> F)
 where
     F: Future<Output = io::Result<()>> + Send + 'static,
 {
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    while let Ok(permit) = permits.clone().acquire_owned().await {
+    loop {
         match listener.accept().await {
             // The peer notices a failure, and connects again.
-            Ok((socket, _)) => drop(tokio::spawn(serve(socket, permit))),
+            Ok((socket, peer)) => drop(tokio::spawn(serve(socket, peer.ip()))),
             Err(_) => sleep(RETRY_INTERVAL).await,
         }
+        // A connection that is refused ends in its first step, so a flood cannot pile up tasks.
+        tokio::task::yield_now().await;
     }
 }
 
 /// Connects to the NFS server in its network `namespace`.
 async fn connect_within(namespace: Arc<File>) -> io::Result<TcpStream> {
-    let (sender, socket) = tokio::sync::oneshot::channel();
+    let (sender, socket) = oneshot::channel();
     // A thread cannot return to its former namespace without a handle of that, so each connection gets a new thread.
     std::thread::Builder::new().spawn(move || {
         let entered = move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network));
@@ -255,4 +275,22 @@ fn is_owned_by_root(table: &str, local: SocketAddrV4, remote: SocketAddrV4) -> b
         matches!(line.split_whitespace().collect::<Vec<_>>()[..],
             [_, from, to, ESTABLISHED, _, _, _, "0", ..] if from == local && to == remote)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::*;
+
+    #[test]
+    fn a_flood_of_handshakes_displaces_only_its_own() {
+        let (mut handshakes, stranger) = (Handshakes::default(), IpAddr::from([192, 0, 2, 66]));
+        let mut all = vec![handshakes.begin([192, 0, 2, 1].into())];
+        all.extend((0..10 * HANDSHAKES_MAX).map(|_| handshakes.begin(stranger)));
+        all.push(handshakes.begin([192, 0, 2, 2].into()));
+        let lasts: Vec<_> = all.iter_mut().map(|it| it.try_recv() == Err(TryRecvError::Empty)).collect();
+        assert!(lasts[0] && !lasts[1] && lasts.ends_with(&[true, true]));
+        assert_eq!(lasts.iter().filter(|it| **it).count(), HANDSHAKES_MAX);
+    }
 }

@@ -163,12 +163,8 @@ impl Term {
         // NFS promises that a change of a directory or of a file's size is durable once it is acknowledged. Ganesha leaves that
         // to the file system.
         let durability = if file_system == FileSystem::Xfs { "wsync" } else { "sync" };
-        context.host.mount(
-            &device,
-            &mount_point,
-            file_system,
-            &[durability.to_owned(), "discard".to_owned()],
-        )?;
+        let options = [durability, "discard", "nodev", "nosuid"].map(str::to_owned);
+        context.host.mount(&device, &mount_point, file_system, &options)?;
         Layout::open(&mount_point)
     }
 

@@ -173,9 +173,7 @@ impl Shares {
                 sleep(POLL_INTERVAL);
             }
         }
-        // An earlier process may have been the server. The clients resend what that server had not made durable.
-        self.host.disconnect(volume_id, true)?;
-        self.host.unmount(&directory.join("volume"))?;
+        self.drop_earlier_server(volume_id)?;
         self.joined().remove(&volume_id);
         // Only known files are removed, because a recursive removal could reach into the volume.
         let files =
@@ -189,6 +187,13 @@ impl Shares {
             Some(error) => Err(Error::io("remove", &directory, error)),
             None => Ok(()),
         }
+    }
+
+    /// Removes the device and the mount of an earlier process that was the server. Once another member has fenced them, they
+    /// would block every `sync` on this machine. The clients resend what that server had not made durable.
+    fn drop_earlier_server(&self, volume_id: Uuid) -> Result<()> {
+        self.host.disconnect(volume_id, true)?;
+        self.host.unmount(&self.directory(volume_id).join("volume"))
     }
 
     fn deadline(&self) -> Duration {
@@ -237,7 +242,14 @@ impl Shares {
                 "another process on this machine has it",
             )
         })?;
-        let proxy = self.read_record(volume_id)?.map_or_else(new_proxy_address, |it| it.proxy);
+        let earlier = self.read_record(volume_id)?;
+        // The mounts of this machine need their proxy even if this fails.
+        if earlier.is_some()
+            && let Err(error) = self.drop_earlier_server(volume_id)
+        {
+            tracing::warn!(volume = %volume_id, "{error}");
+        }
+        let proxy = earlier.map_or_else(new_proxy_address, |it| it.proxy);
         let listener = TcpListener::bind(proxy)
             .map_err(|error| Error::new(ErrorKind::Failed, format!("listen on {proxy}"), error))?;
         let record = Record { proxy, file_system: file_system.map(|it| it.to_string()) };

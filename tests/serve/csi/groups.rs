@@ -153,7 +153,9 @@ async fn the_snapshot_of_one_claim_is_not_a_snapshot_of_the_others() {
     let listed = async || {
         let entries =
             reply(csi.controller().list_snapshots(ListSnapshotsRequest::default()).await).unwrap().entries;
-        entries.into_iter().map(|it| it.snapshot.unwrap().snapshot_id).collect::<Vec<_>>()
+        let ids = entries.into_iter().map(|it| it.snapshot.unwrap().snapshot_id);
+        // The schedule of the class snapshots all claims.
+        ids.filter(|id| !id.contains("@auto-")).collect::<Vec<_>>()
     };
     assert_eq!(listed().await, [snapshot.as_str()]);
     assert_eq!(csi.snapshot(&wal, &"s".repeat(91)).await, Err(Code::AlreadyExists));

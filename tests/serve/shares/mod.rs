@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use ashlar_api::ShareView;
-use ashlar_attach::{Cluster, Host, KeyDirectory, KeySeed, Transport};
+use ashlar_attach::{Access, Cluster, ErrorKind, FakeHost, Host, KeyDirectory, KeySeed, Takeover, Transport};
 use ashlar_client::Client;
 use ashlar_client::credentials::Credentials;
 use ashlar_csi::proto::controller_client::ControllerClient;
@@ -226,7 +226,12 @@ fn a_docker_share_survives_the_death_and_the_departure_of_its_servers() {
     c.write("after-the-departure");
     assert!(c.reads("after-the-death"));
     c.docker("Unmount", "files", Value::Null).unwrap();
-    // The dead machine is still a member.
+    // Nobody serves the share now. The dead machine is still a member, and might only be cut off.
+    assert!(c.docker("Remove", "files", Value::Null).unwrap_err().contains("ashlar share deny"));
+    let cluster = Cluster::new(testbed.node.client.clone());
+    let direct = cluster.publish("files", &"d".parse().unwrap(), Access::Exclusive, Takeover::Never);
+    assert_eq!(direct.unwrap_err().kind(), ErrorKind::InUse);
+    cli_ok(&testbed.node, &["share", "deny", "files", &testbed.share().members[0].host, "--yes"]);
     c.docker("Remove", "files", Value::Null).unwrap();
     testbed.assert_nothing_is_left();
 }
@@ -282,6 +287,38 @@ fn a_volume_with_other_contents_is_not_served_and_not_changed() {
     });
     assert!(mount_as("plain", "xfs").contains("it contains ext4, not xfs"));
     assert!(mount_as("plain", "any").contains("the volume has files, but is not a share"));
+
+    // A tenant has prepared an ordinary volume, and then uses a clone of it as a share.
+    let (tree, victim) = (testbed.dir.path("hostile"), testbed.dir.path("victim"));
+    fs::write(&victim, "a file of the machine").unwrap();
+    fs::create_dir_all(tree.join(".ashlar-share")).unwrap();
+    std::os::unix::fs::symlink(&victim, tree.join(".ashlar-share/reserve")).unwrap();
+    import("hostile", &|image| {
+        assert!(
+            Command::new("mkfs.ext4").args(["-q", "-d"]).args([&tree, image]).status().unwrap().success()
+        );
+    });
+    assert!(mount_as("hostile", "any").contains("neither a directory nor a regular file"));
+    assert_eq!(fs::read_to_string(&victim).unwrap(), "a file of the machine");
+}
+
+/// Once another member has fenced it, the device of the former process would block `sync` and the shutdown of the machine.
+#[test]
+fn a_restarted_driver_drops_the_device_that_it_had_served() {
+    let Some(testbed) = &Testbed::start() else { return };
+    cli_ok(&testbed.node, &["volume", "create", "files", "--size", "64MiB"]);
+    let (cluster, directory) = (Cluster::new(testbed.node.client.clone()), testbed.dir.path("a"));
+    let host = Arc::new(FakeHost::new("a".parse().unwrap()));
+    let connection = cluster.publish("files", host.id(), Access::Exclusive, Takeover::Never).unwrap();
+    let (volume_id, proxy) = (connection.volume_id, "127.127.0.1:204");
+    host.connect(&connection, Transport::Nvme).unwrap();
+    host.mount_share(volume_id, proxy.parse().unwrap(), &directory.join("mounted"), &[]).unwrap();
+    let share = directory.join(format!("shares/{volume_id}"));
+    fs::create_dir_all(&share).unwrap();
+    fs::write(share.join("proxy.json"), json!({ "proxy": proxy }).to_string()).unwrap();
+
+    shares(&cluster, host.clone(), &directory).resume();
+    assert!(host.volumes().unwrap().is_empty());
 }
 
 impl Machine<'_> {

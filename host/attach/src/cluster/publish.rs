@@ -81,6 +81,7 @@ impl Cluster {
         let host_name = qualified(prefix, &host.name());
         self.on_one_node(|client| {
             let volume = client.volume(name)?;
+            check_no_members(client, &volume)?;
             let host_node = register(client, host, &host_name)?.node;
             let claim = Claim { access, volume_id: volume.id, host_key: host.key() };
             for attempt in 0..ATTEMPTS_MAX {
@@ -322,8 +323,21 @@ fn displace(
     }
 }
 
+/// Fails with [`ErrorKind::InUse`] if `volume` is a share with members. While its server changes, no target shows that the
+/// members have it mounted.
+fn check_no_members(client: &Client, volume: &VolumeView) -> Result<()> {
+    let Some(member) = client.share_by_id(volume.id)?.and_then(|mut share| share.members.pop()) else {
+        return Ok(());
+    };
+    Err(in_use(volume, &format!("it is a share, and in use by host {}", member.host)).hint(format!(
+        "if that host no longer mounts it, run `ashlar share deny {} {}`",
+        volume.name, member.host
+    )))
+}
+
 /// Removes all publications of a volume, so that it can be deleted.
 pub(super) fn vacate(client: &Client, volume: &VolumeView, takeover: Takeover) -> Result<()> {
+    check_no_members(client, volume)?;
     let unattached = displace(client, volume, takeover, |user| user.is_attached)?;
     unattached.iter().try_for_each(|user| delete_target(client, &user.target.name))
 }
