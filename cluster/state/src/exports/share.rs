@@ -47,6 +47,18 @@ impl Exports {
         })
     }
 
+    /// Checks that `volume` is not a share with members. A check for attachments is not enough: while the server of a
+    /// share changes, no target exports the volume, but the members still have it mounted.
+    pub(crate) fn check_not_shared(&self, volume: &Volume) -> Result<(), Reason> {
+        let Some(host) = self.shares.get(&volume.id).and_then(|share| share.members.keys().next()) else {
+            return Ok(());
+        };
+        let name = &volume.name;
+        let cause = format!("volume {name} is a share, and its member {host} may have it mounted");
+        Err(Reason::new(ApiErrorKind::InUse, cause)
+            .hint(format!("unmount it on that machine, then run `ashlar share deny {name} {host}`")))
+    }
+
     pub(crate) fn change_share(
         &mut self,
         context: &ShareContext<'_>,
@@ -308,18 +320,38 @@ mod tests {
 
     #[test]
     fn a_lease_and_its_target_end_with_the_membership() {
-        let volume = VolumeName::parse("files").unwrap();
         for end in [
             change("a", ShareStep::Deny),
             change("a", ShareStep::Allow(MemberKey([2; 32]))),
             Action::DeleteHost { host: name("a") },
-            Action::DeleteVolume { volume },
+            Action::DeleteGroup { group: name("files"), force: true },
         ] {
             let state = &mut shared();
             step(state, "a", acquire(1)).unwrap();
             run(state, [end.clone()]);
             assert!(state.exports().shares().values().all(|share| share.lease.is_none()), "{end:?}");
             assert_eq!(targets(state), [""; 0], "{end:?}");
+        }
+    }
+
+    #[test]
+    fn a_share_without_a_server_is_still_in_use_by_its_members() {
+        let (state, files) = (&mut State::default(), VolumeName::parse("files").unwrap());
+        let snapshot = SnapshotName::parse("files@old").unwrap();
+        let volume =
+            NewVolume { size_bytes: Some(1 << 20), ..NewVolume::thin(VolumeId(VOLUME), files.clone()) };
+        run(state, [Action::AddDevice(new_device("/d")), Action::CreateVolume(volume)]);
+        run(state, [Action::CreateHost(new_host("a"))]);
+        run(state, [Action::CreateSnapshot { snapshot: snapshot.clone(), id: Some(1) }]);
+        run(state, [change("a", ShareStep::Allow(MemberKey([1; 32])))]);
+        for action in [
+            Action::DeleteVolume { volume: files },
+            Action::DeleteGroup { group: name("files"), force: false },
+            Action::RestoreSnapshot { snapshot, volume: None, force: false },
+        ] {
+            let error = state.apply(&command(action.clone())).unwrap_err();
+            assert_eq!(error.kind, ApiErrorKind::InUse, "{action:?}");
+            run(&mut state.clone(), [change("a", ShareStep::Deny), action]);
         }
     }
 

@@ -383,6 +383,11 @@ impl State {
     ) -> Outcome {
         let (snapshot, only) = self.catalog.find_restored(name, only)?;
         let volumes = only.map_or_else(|| snapshot.volumes.keys().copied().collect(), |volume| vec![volume]);
+        if !force {
+            for volume in volumes.iter().map(|id| &self.catalog.volumes()[id]) {
+                self.exports.check_not_shared(volume)?;
+            }
+        }
         let attached = volumes.iter().find_map(|volume| {
             let (target, _) = *self.exports.attachments(*volume).first()?;
             Some((&self.catalog.volumes()[volume].name, target))
@@ -404,13 +409,14 @@ impl State {
 
 /// The deletion of volumes and groups.
 impl State {
-    /// Deletes a volume, unless a clone or a target needs it. It leaves the snapshots that contain it, even those that
-    /// a backup or a mirror holds. The last volume deletes its group.
+    /// Deletes a volume, unless a clone, a target or a share needs it. It leaves the snapshots that contain it, even
+    /// those that a backup or a mirror holds. The last volume deletes its group.
     pub(super) fn delete_volume(&mut self, name: &VolumeName) -> Outcome {
         let volume = self.catalog.volume(name).map_or_else(|| self.catalog.find_volume(name), Ok)?;
         let (id, group) = (volume.id, name.group());
         self.catalog.check_unused_base(volume)?;
         self.catalog.groups()[&group].snapshots_of(id).try_for_each(|it| check_deletable(&group, it))?;
+        self.exports.check_not_shared(volume)?;
         self.check_detached(volume, "it")?;
         let is_version = |it: &Volume| it.origin.is_some_and(|origin| origin.volume == id);
         if let Some((_, attachment)) = self.attached_snapshots(&group).find(|(_, it)| is_version(it)) {
@@ -440,6 +446,7 @@ impl State {
         let mut events = Vec::new();
         for volume in self.catalog.volumes_of(name) {
             if !force {
+                self.exports.check_not_shared(volume)?;
                 self.check_detached(volume, &format!("volume {}", volume.name)).map_err(|reason| {
                     reason.hint("detach it, or unmount it on every host and retry with --force")
                 })?;
