@@ -247,7 +247,8 @@ pub(super) struct DockerPlugin {
 impl DockerPlugin {
     pub fn run(self, global: &Global) -> Result<(), CliError> {
         start_log("info");
-        let (cluster, host) = (global.cluster(), std::sync::Arc::new(self.host.host(&self.state_dir)?));
+        let cluster = global.cluster().learning_addresses();
+        let host = std::sync::Arc::new(self.host.host(&self.state_dir)?);
         let shares =
             self.share.shares(cluster.clone(), host.clone(), self.host.transport, &self.state_dir)?;
         let settings = Settings {

@@ -66,7 +66,7 @@ pub(super) struct Csi {
 impl Csi {
     pub fn run(self, global: &Global) -> Result<(), CliError> {
         start_log("info");
-        let (cluster, segments) = (global.cluster(), Map::from_iter(self.topology));
+        let (cluster, segments) = (global.cluster().learning_addresses(), Map::from_iter(self.topology));
         let kind = match self.host_keys {
             HostKeys::None => None,
             HostKeys::Dhchap => Some(KeyKind::Dhchap),

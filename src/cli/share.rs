@@ -155,7 +155,7 @@ impl Mount {
         start_log("info");
         let mut signals = Signals::new([SIGTERM, SIGINT])
             .map_err(|error| Error::new(ErrorKind::Failed, "install the signal handlers", error))?;
-        let (cluster, state_dir) = (global.cluster(), &self.state_dir);
+        let (cluster, state_dir) = (global.cluster().learning_addresses(), &self.state_dir);
         let machine = KeySeed::load(state_dir)?.node_id(&self.host.id(state_dir)?);
         let host = Arc::new(self.host.host_as(machine.host(), state_dir));
         let shares = self.share.shares(cluster.clone(), host.clone(), self.host.transport, state_dir)?;

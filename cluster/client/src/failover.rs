@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use ureq::http::{Method, Request};
 
-use crate::{Client, ClientError, EXIT_NO_NODE, Reply};
+use crate::{Client, ClientError, EXIT_NO_NODE, Reply, is_loopback};
+use ashlar_api::MemberState;
 use ashlar_state::ApiErrorKind;
 
 /// Timeout of a probe. A node without a quorum says so after 1.5 s.
@@ -24,6 +25,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 const SILENT_PROBES_MAX: u32 = 3;
 /// Maximum number of nodes that get the same request. Those that fail their probe do not count.
 const ATTEMPTS_MAX: usize = 3;
+/// A client learns the addresses of other nodes until it has this many.
+const ADDRESSES_MAX: usize = 16;
 
 enum Probe {
     /// The node is ready, and has a quorum.
@@ -36,6 +39,35 @@ enum Probe {
 }
 
 impl Client {
+    /// Returns a client that also knows the API addresses of the cluster's other nodes, up to 16 addresses in all.
+    ///
+    /// A client without a CA learns nothing, because it could not verify the other nodes.
+    ///
+    /// # Errors
+    /// If no node answers.
+    pub fn with_other_nodes(&self) -> Reply<Self> {
+        if self.credentials.ca.is_none() {
+            return Ok(self.clone());
+        }
+        let mut addresses: Vec<_> =
+            self.addresses.iter().map(|it| it.trim_start_matches("https://").to_owned()).collect();
+        // The loopback address of a node is of use only on its machine.
+        let is_local = self.bases.iter().all(|base| base.parse().is_ok_and(|uri| is_loopback(&uri)));
+        let members = self.nodes()?.nodes.into_iter().filter(|node| node.state != MemberState::Removed);
+        for address in members.filter_map(|node| node.api_address) {
+            let is_usable = !address.ip().is_unspecified() && (is_local || !address.ip().is_loopback());
+            if is_usable && addresses.len() < ADDRESSES_MAX && !addresses.contains(&address.to_string()) {
+                addresses.push(address.to_string());
+            }
+        }
+        Ok(self.at(&addresses.join(",")))
+    }
+
+    /// Returns the addresses of this client, separated by commas.
+    pub fn addresses(&self) -> String {
+        self.addresses.join(",")
+    }
+
     /// Runs all requests of `operation` against one node, and starts over with another if it fails because something
     /// is unavailable, as `is_unavailable` tells. The operation must be safe to repeat after any of its requests.
     pub fn repeat_on_failure<T, E: From<ClientError>>(

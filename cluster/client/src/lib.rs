@@ -128,8 +128,13 @@ impl Client {
     /// Returns a client of the same nodes with other credentials. It shares the choice of the node.
     #[must_use]
     pub fn with_credentials(&self, credentials: Credentials) -> Self {
-        let client = Self::remembering(&self.addresses.join(","), credentials, self.trust.memory());
+        let client = Self::remembering(&self.addresses(), credentials, self.trust.memory());
         Self { current: self.current.clone(), has_changed: self.has_changed.clone(), ..client }
+    }
+
+    /// Returns the token and the CA of this client.
+    pub fn credentials(&self) -> &Credentials {
+        &self.credentials
     }
 
     /// Returns a client that sets `has_changed` when a request other than a read succeeds. The error of a later request

@@ -25,6 +25,8 @@ const TICK: Duration = Duration::from_millis(50);
 /// The intervals between two reads of the share: while its server does not answer, and while another machine serves it.
 const OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// The longest time for which the reads keep their connection, and with it their list of API addresses.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Starts the threads of a member whose proxy serves the kernel on `local`. They run until the [`Phase`] is `Ended`.
 pub fn start(context: Context, local: TcpListener) -> Result<Arc<Context>> {
@@ -117,8 +119,11 @@ impl Follower {
     }
 
     fn run(mut self) {
-        let mut polled_at = None;
+        let (mut polled_at, mut connected_at) = (None, now());
         loop {
+            if now() >= connected_at + RECONNECT_INTERVAL {
+                (self.cluster, connected_at) = (self.context.cluster.with_present_credentials(), now());
+            }
             if self.server.take_if(|server| server.is_finished()).is_some() {
                 (self.unfit_until, polled_at) = (now() + self.context.settings.lease, None);
             }

@@ -5,11 +5,10 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Read, Write};
-use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use ashlar_api::{MemberState, TokenSecret};
+use ashlar_api::TokenSecret;
 use ashlar_client::Client;
 use ashlar_client::credentials::{CA_FILE, Credentials};
 use ashlar_state::Name;
@@ -27,8 +26,6 @@ const TOKEN_FILE: &str = "token";
 const CURRENT_FILE: &str = ".current";
 const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 const FILE_BYTES_MAX: u64 = 64 << 10;
-/// A context learns addresses until it has this many.
-const ADDRESSES_MAX: usize = 16;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContextCommand {
@@ -228,35 +225,13 @@ fn new_files(global: &Global, matches: &ArgMatches) -> Result<[(&'static str, St
         return Err(invalid(&format!("there is no certificate at {}", ca_file.display())));
     }
     let client = Client::new(&global.api, Credentials::load(Some(token_file), Some(&ca_file), &[]));
-    Ok([(API_FILE, with_other_nodes(&global.api, &client)), (TOKEN_FILE, token), (CA_FILE, ca)])
-}
-
-/// Appends to the `given` addresses those of the cluster's other nodes, if it answers.
-fn with_other_nodes(given: &str, client: &Client) -> String {
-    let nodes = client.nodes().map(|list| list.nodes).unwrap_or_else(|error| {
+    let client = client.with_other_nodes().unwrap_or_else(|error| {
         let warning =
             format!("warning: cannot ask the cluster for its other addresses: {}", error.detail.cause);
         output::print_stderr(&output::printable(warning));
-        Vec::new()
+        client
     });
-    let mut addresses: Vec<_> =
-        given.split(',').map(|it| it.trim().trim_start_matches("https://").to_owned()).collect();
-    // The loopback address of a node is of use only on its machine.
-    let is_loopback = |it: &String| {
-        it.starts_with("localhost:") || it.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback())
-    };
-    let is_local = addresses.iter().all(is_loopback);
-    let members = nodes.iter().filter(|node| node.state != MemberState::Removed);
-    for address in members.filter_map(|node| node.api_address).filter(|it| !it.ip().is_unspecified()) {
-        let address = address.to_string();
-        if addresses.len() < ADDRESSES_MAX
-            && !addresses.contains(&address)
-            && (is_local || !is_loopback(&address))
-        {
-            addresses.push(address);
-        }
-    }
-    addresses.join(",")
+    Ok([(API_FILE, client.addresses().replace("https://", "")), (TOKEN_FILE, token), (CA_FILE, ca)])
 }
 
 pub(crate) fn run(command: ContextCommand, global: &Global, matches: &ArgMatches) -> Result<(), CliError> {

@@ -1,5 +1,7 @@
 //! What an operator sees and is asked while nodes are down or about to be, through a context with all of them.
 
+use ashlar_client::credentials::Credentials;
+
 use super::*;
 use crate::harness::binary;
 
@@ -53,4 +55,18 @@ fn a_context_outlives_a_hung_node_and_shows_its_last_known_figures() {
     }
     assert!(cli("node sole-paths b").1.contains("did not answer: a"));
     assert_eq!(cli("target create new").0, 0);
+}
+
+/// A plugin on a storage node is given only that node, which restarts in every update.
+#[test]
+fn a_driver_outlives_the_only_node_whose_address_it_was_given() {
+    let (_dirs, [a, b, c]) = three_nodes();
+    let client = ashlar_client::Client::new(&a.api.to_string(), Credentials::of_node(a.data()));
+    let cluster = ashlar_attach::Cluster::new(client).learning_addresses();
+    let is_known = |node: &Node| {
+        cluster.call(|client| Ok(client.addresses())).is_ok_and(|it| it.contains(&node.api.to_string()))
+    };
+    a.wait_until("the driver knows the other nodes", || is_known(&b) && is_known(&c));
+    a.signal("KILL");
+    b.wait_until("another node answers the driver", || cluster.call(ashlar_client::Client::shares).is_ok());
 }

@@ -8,7 +8,9 @@ pub mod publish;
 mod share;
 
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::thread;
+use std::time::Duration;
 
 use ashlar_api::{MemberState, MemberView, UpdateHostRequest, VolumeView};
 use ashlar_client::{Client, Reply};
@@ -19,6 +21,10 @@ use self::publish::register;
 use crate::error::unless;
 use crate::names::qualified;
 use crate::{ErrorKind, HostId, Result};
+
+/// The intervals at which [`Cluster::learning_addresses`] asks for the nodes: after an answer, and after a failure.
+const LEARNING_INTERVAL: Duration = Duration::from_secs(60);
+const LEARNING_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A client of a cluster whose operations start over with another node if one fails.
 #[derive(Clone)]
@@ -49,7 +55,41 @@ impl Cluster {
         Self { client: Arc::new(client), project_prefix: Arc::default() }
     }
 
-    /// Returns a client that keeps the credentials of this moment, and so can reuse its connections.
+    /// Returns a client that also fails over to the nodes whose addresses this client was not given. A thread asks the
+    /// cluster for those addresses at once, and then every minute, for as long as the returned client or a clone exists.
+    ///
+    /// A driver on a storage node is often given only that node. Its shares would otherwise lose their locks whenever the
+    /// node restarts.
+    #[must_use]
+    pub fn learning_addresses(self) -> Self {
+        let learned = Arc::new(Mutex::new(None::<Client>));
+        let (given, shared) = (self.client.clone(), Arc::downgrade(&learned));
+        thread::spawn(move || {
+            while let Some(learned) = shared.upgrade() {
+                // The list starts from the given addresses each time, so that removed nodes drop out of it.
+                let client = given().with_other_nodes();
+                let pause = if client.is_ok() { LEARNING_INTERVAL } else { LEARNING_RETRY_INTERVAL };
+                if let Ok(client) = client {
+                    let mut known = learned.lock().unwrap_or_else(PoisonError::into_inner);
+                    if known.as_ref().is_none_or(|it| it.addresses() != client.addresses()) {
+                        tracing::info!(addresses = client.addresses(), "using these API addresses");
+                        *known = Some(client);
+                    }
+                }
+                drop(learned);
+                thread::sleep(pause);
+            }
+        });
+        Self::reloading(move || {
+            let given = (self.client)();
+            match &*learned.lock().unwrap_or_else(PoisonError::into_inner) {
+                Some(learned) => learned.with_credentials(given.credentials().clone()),
+                None => given,
+            }
+        })
+    }
+
+    /// Returns a client that keeps the credentials and the addresses of this moment, and so can reuse its connections.
     #[must_use]
     pub fn with_present_credentials(&self) -> Self {
         Self { project_prefix: self.project_prefix.clone(), ..Self::new((self.client)()) }
