@@ -160,13 +160,18 @@ impl Creation<'_> {
         let group =
             VolumeName::parse(self.name).map_err(|error| self.error(ErrorKind::Invalid, error))?.group();
         self.options.size_bytes.map_or(Ok(()), |size_bytes| check_size(self.name, size_bytes))?;
-        let members =
-            unless(ErrorKind::NotFound, client.group(group.as_str()))?.map_or(Vec::new(), |it| it.volumes);
+        let existing = unless(ErrorKind::NotFound, client.group(group.as_str()))?;
+        let members = existing.as_ref().map_or(&[][..], |it| &it.volumes);
         let is_new = !members.iter().any(|member| member == self.name);
-        if is_new {
-            if group.as_str() == self.name && members.iter().any(|member| *member != incomplete) {
+        if let Some(existing) = &existing
+            && members.iter().any(|member| member != self.name && *member != incomplete)
+        {
+            if is_new && group.as_str() == self.name {
                 return Err(self.error(ErrorKind::Exists, "a group of that name has other volumes"));
             }
+            self.check_protection_matches(existing)?;
+        }
+        if is_new {
             self.check_source()?;
             check_backup(client, &BTreeMap::new(), self.options)?;
             if prepare.is_none() && self.options.snapshot.is_none() && !members.contains(&incomplete) {
@@ -192,6 +197,26 @@ impl Creation<'_> {
             return Err(error);
         }
         Ok(volume)
+    }
+
+    /// Checks that the options would replace neither the snapshot schedule nor the backup label of a `group` with other
+    /// volumes. A shorter retention would delete the snapshots of those volumes.
+    fn check_protection_matches(&self, group: &GroupView) -> Result<()> {
+        let VolumeOptions { snapshot_interval_seconds, snapshot_retention, labels, .. } = self.options;
+        let mut difference = None;
+        if let Some(interval_seconds) = *snapshot_interval_seconds
+            && let Some(present) = self.client.schedules()?.schedules.iter().find(|it| it.group == group.name)
+            && (present.interval_seconds, present.retention) != (interval_seconds, *snapshot_retention)
+        {
+            difference = Some("snapshot schedule");
+        }
+        if labels.get(BACKUP_LABEL).zip(group.labels.get(BACKUP_LABEL)).is_some_and(|(new, old)| new != old) {
+            difference = Some("setting of `backup`");
+        }
+        difference.map_or(Ok(()), |property| {
+            let cause = format!("its group {} has other volumes, and another {property}", group.name);
+            Err(self.error(ErrorKind::Exists, cause).hint("give all volumes of a group the same options"))
+        })
     }
 
     /// Adds the label that [`Self::allocate`] omits, because the first backup must record the volume's final name.
