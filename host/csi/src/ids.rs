@@ -13,6 +13,8 @@ use crate::request::required;
 
 /// Prefix of a deleted volume that is retained for its snapshots.
 const RETAINED_PREFIX: &str = "csi_deleted-";
+/// Precedes the cutoff in the name of such a volume. See [`with_cutoff`].
+const CUTOFF_SEPARATOR: &str = "-t";
 /// Prefix of a snapshot that exists only while its volume is being cloned.
 const TEMPORARY_PREFIX: &str = "csi-clone-";
 /// Prefix of a snapshot that the orchestrator has taken of several volumes at once.
@@ -50,12 +52,26 @@ pub fn retained_name(id: Uuid) -> String {
 
 /// Returns true if the orchestrator has deleted the volume, but not all its snapshots.
 pub fn is_retained(volume: &VolumeView) -> bool {
-    volume.name.ends_with(&retained_name(volume.id))
+    split_cutoff(&volume.name).0.ends_with(&retained_name(volume.id))
+}
+
+/// Returns the name of a retained volume with its *cutoff*: the creation time of the newest snapshot that has the volume's
+/// data. Later snapshots of the group also contain the volume, but nobody has asked for that.
+pub fn with_cutoff(name: &str, cutoff_ms: u64) -> String {
+    format!("{name}{CUTOFF_SEPARATOR}{cutoff_ms:x}")
+}
+
+/// Returns the two arguments of [`with_cutoff`], or else `name` itself.
+pub fn split_cutoff(name: &str) -> (&str, Option<u64>) {
+    let parts = name.rsplit_once(CUTOFF_SEPARATOR).filter(|(start, _)| start.contains(RETAINED_PREFIX));
+    parts
+        .and_then(|(start, cutoff)| Some((start, Some(u64::from_str_radix(cutoff, 16).ok()?))))
+        .unwrap_or((name, None))
 }
 
 /// Returns true if `name` is that of a [retained](is_retained) volume, or of a group that has only such volumes.
 pub fn is_retained_name(name: &str) -> bool {
-    name.rsplit_once(RETAINED_PREFIX).is_some_and(|(_, id)| Uuid::try_parse(id).is_ok())
+    split_cutoff(name).0.rsplit_once(RETAINED_PREFIX).is_some_and(|(_, id)| Uuid::try_parse(id).is_ok())
 }
 
 /// Returns the ID of a new group snapshot. It is also the name of the cluster's snapshot.

@@ -192,3 +192,37 @@ async fn one_claim_of_a_group_is_restored_and_the_last_snapshot_takes_the_group_
         .node
         .wait_until("all groups are deleted", || fixture.node.client.groups().unwrap().groups.is_empty());
 }
+
+#[tokio::test]
+async fn a_new_claim_cannot_replace_the_protection_of_its_group() {
+    let fixture = Fixture::new();
+    let csi = fixture.driver("a");
+    let data = csi.claim("shop", "data-pg-0").await;
+    fixture.run(&format!("group label {} backup=daily", fixture.group_of(&data)));
+    let schedule = || {
+        fixture.node.client.schedules().unwrap().schedules.pop().map(|it| (it.interval_seconds, it.retention))
+    };
+    let before = schedule();
+    for (key, value) in [("snapshot-keep", "last=1"), ("snapshot-every", "2h"), ("backup", "none")] {
+        let mut request = claim("shop", "wal-pg-0", new_volume("wal"));
+        request.parameters.insert(key.into(), value.into());
+        assert_eq!(csi.create(request).await, Err(Code::AlreadyExists), "{key}");
+    }
+    assert_eq!((fixture.counts()[0], schedule()), (1, before));
+}
+
+/// Each new snapshot of the group also contains the volume that is retained for an older one.
+#[tokio::test]
+async fn rolling_group_snapshots_do_not_retain_a_deleted_claim_for_ever() {
+    let fixture = Fixture::new();
+    let csi = fixture.driver("a");
+    let (data, wal) = (csi.claim("shop", "data-pg-0").await, csi.claim("shop", "wal-pg-0").await);
+    let first = csi.group_snapshot("first", &[&data, &wal]).await.unwrap();
+    let second = csi.group_snapshot("second", &[&data, &wal]).await.unwrap();
+    csi.delete(&wal).await.unwrap();
+    csi.group_snapshot("third", &[&data]).await.unwrap();
+    csi.delete_group_snapshot(reference(&first)).await.unwrap();
+    assert_eq!(fixture.counts()[0], 2);
+    csi.delete_group_snapshot(reference(&second)).await.unwrap();
+    assert_eq!(fixture.counts()[0], 1);
+}

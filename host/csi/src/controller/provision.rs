@@ -199,7 +199,9 @@ impl Controller {
         let _guard = lock(&self.locks, format!("volume {}", volume.name))?;
         let _group_guard = lock(&self.locks, format!("group {}", volume.group))?;
         let has_permanent = |volume: &VolumeView| {
-            snapshots::of_volume(&self.cluster, volume).map(|all| all.iter().any(|it| it.id.is_permanent()))
+            let cutoff_ms = ids::split_cutoff(&volume.name).1.unwrap_or(u64::MAX);
+            let needs_volume = |it: &VolumeSnapshot| it.id.is_permanent() && it.created_ms <= cutoff_ms;
+            snapshots::of_volume(&self.cluster, volume).map(|all| all.iter().any(needs_volume))
         };
         let (mut volume, is_needed) = (volume.clone(), has_permanent(volume)?);
         let group = self.cluster.call(|client| client.group(&volume.group))?;
@@ -253,6 +255,14 @@ impl Controller {
         let is_spare = |it: &&VolumeSnapshot| it.id.is_temporary() || is_last && !it.id.is_permanent();
         let all = snapshots::of_volume(&self.cluster, &volume)?;
         all.iter().filter(is_spare).try_for_each(|snapshot| snapshot.delete(&self.cluster))?;
+        // The cutoff follows the first rename, after which no controller takes a snapshot for this volume's sake.
+        if let (name, None) = ids::split_cutoff(&volume.name)
+            && let Some(cutoff_ms) = all.iter().map(|it| it.created_ms).max().filter(|_| !is_last)
+        {
+            let rename =
+                UpdateVolumeRequest { name: Some(ids::with_cutoff(name, cutoff_ms)), ..Default::default() };
+            volume = self.cluster.call(|client| client.update_volume(name, &rename))?;
+        }
         // Snapshots keep their own sizes.
         let min_bytes = match group.lanes {
             0 | 1 => volume.block_size_bytes.into(),

@@ -19,7 +19,7 @@ pub struct VolumeSnapshot {
     /// `GROUP@SNAPSHOT`.
     pub cluster_name: String,
     pub size_bytes: u64,
-    created_ms: u64,
+    pub created_ms: u64,
 }
 
 impl VolumeSnapshot {
