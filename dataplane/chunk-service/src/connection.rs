@@ -11,19 +11,20 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::CopyError;
 use ashlar_engine::protocol::{
-    BoxedFuture, GONE, IoCompletion, IoOperation, IoReply, IoRequest, NoReply, PoolCompletion, PoolRequest,
-    PullRequest, Reachability, Transport,
+    BoxedFuture, GONE, GatherRequest, IoCompletion, IoOperation, IoReply, IoRequest, NoReply, PoolCompletion,
+    PoolRequest, PullRequest, Reachability, Transport,
 };
 use ashlar_engine::remote::Link;
 use ashlar_env::slots::{SlotId, Slots};
 use ashlar_env::sync::WaitList;
 use ashlar_env::timeout::with_deadline;
 use ashlar_env::{Buf, BufMut, Env};
-use ashlar_peer::{CallError, Cause, Client, Message, Outgoing, ReplySpace};
+use ashlar_peer::{CallError, Cause, Client, Message, Outgoing, ReplySpace, ServiceId};
 use smallvec::SmallVec;
 
 use crate::wire::{
-    Header, IoStatus, PADDED_BYTES_MAX, PADDING_END, Wire, decode_pool_reply, pool_reply_bytes_max,
+    Header, IoStatus, PADDED_BYTES_MAX, PADDING_END, Wire, decode_pool_reply, encode_gather,
+    pool_reply_bytes_max,
 };
 use crate::{CHUNKS, PULLS};
 
@@ -66,7 +67,7 @@ pub struct Connection<E> {
     /// The reads that wait for a slot, oldest first. Each has a buffer, so the pools bound their number.
     waiting_reads: RefCell<VecDeque<(Header, BufMut, IoCompletion)>>,
     is_down: Cell<bool>,
-    /// Counts the times that the node has gone down, for the pulls in flight.
+    /// Counts the times that the node has gone down, for the pulls and gathered appends in flight.
     outages: Rc<(Cell<u64>, WaitList)>,
 }
 
@@ -151,6 +152,25 @@ impl<E: Env> Connection<E> {
             completions.resize_with(id.index() + 1, || None);
         }
         completions[id.index()] = Some((id, completion));
+    }
+
+    /// Sends a request with which the node copies data. It changes no cached listing, so dropping its future may cancel it.
+    fn copy(
+        &self,
+        service: ServiceId,
+        args: &[u8],
+        payload: &[Buf],
+        timeout: Duration,
+    ) -> BoxedFuture<Result<(), CopyError>> {
+        let Some(client) = self.client() else { return Box::pin(ready(Err(GONE.into()))) };
+        let deadline = self.env.now().plus(timeout);
+        let call = client.call(Outgoing { service, args, payload, deadline }, ReplySpace::UpTo(0));
+        let (outages, before) = (Rc::clone(&self.outages), self.outages.0.get());
+        Box::pin(async move {
+            let reply = with_deadline(outages.1.wait_until(|| outages.0.get() != before), call).await;
+            let error = reply.and_then(|reply| Option::<CopyError>::decode(&reply.ok()?.args)).ok_or(GONE)?;
+            error.map_or(Ok(()), Err)
+        })
     }
 
     /// Completes the requests as their replies arrive. Never completes.
@@ -261,17 +281,11 @@ impl<E: Env> Transport for Connection<E> {
     }
 
     fn pull(&self, request: PullRequest) -> BoxedFuture<Result<(), CopyError>> {
-        let Some(client) = self.client() else { return Box::pin(ready(Err(GONE.into()))) };
-        let payload = [Buf::from_heap(request.encode()[..].into())];
-        let deadline = self.env.now().plus(PULL_TIMEOUT);
-        let call = client
-            .call(Outgoing { service: PULLS, args: &[], payload: &payload, deadline }, ReplySpace::UpTo(0));
-        let (outages, before) = (Rc::clone(&self.outages), self.outages.0.get());
-        Box::pin(async move {
-            let reply = with_deadline(outages.1.wait_until(|| outages.0.get() != before), call).await;
-            let error = reply.and_then(|reply| Option::<CopyError>::decode(&reply.ok()?.args)).ok_or(GONE)?;
-            error.map_or(Ok(()), Err)
-        })
+        self.copy(PULLS, &[], &[Buf::from_heap(request.encode()[..].into())], PULL_TIMEOUT)
+    }
+
+    fn gather(&self, request: GatherRequest) -> BoxedFuture<Result<(), CopyError>> {
+        self.copy(CHUNKS, &Header::Gather.encode(), &encode_gather(request), REQUEST_TIMEOUT)
     }
 }
 

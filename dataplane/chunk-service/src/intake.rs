@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 
 use ashlar_engine::chunks::StoreError;
-use ashlar_engine::protocol::{GONE, IoOperation, IoReply, IoRequest, PoolRequest, one_shot};
-use ashlar_engine::store::Driver;
+use ashlar_engine::protocol::{GONE, GatherRequest, IoOperation, IoReply, IoRequest, PoolRequest, one_shot};
+use ashlar_engine::store::{Driver, GATHER_BUFFER_BYTES};
 use ashlar_env::buf::{MAX_BYTES, PoolPlan};
 use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::slots::Slots;
@@ -22,7 +22,8 @@ use ashlar_peer::{Endpoint, Payload, Request as Call};
 
 use crate::CHUNKS;
 use crate::wire::{
-    Header, IoStatus, PADDED_BYTES_MAX, PADDING_END, Wire, encode_pool_reply, pool_reply_bytes_max,
+    Header, IoStatus, PADDED_BYTES_MAX, PADDING_END, Wire, decode_gather, encode_pool_reply,
+    pool_reply_bytes_max,
 };
 
 /// The number of requests, and the bytes that they hold, at which a reactor takes no more. The transport's
@@ -40,6 +41,8 @@ const BUFFER_POOL_BYTES: usize = 32 << 20;
 enum Job {
     Io(IoRequest),
     Pool(PoolRequest),
+    /// `None` if it is invalid. Boxed, so that it does not enlarge the slot of every request.
+    Gather(Option<Box<GatherRequest>>),
     Invalid(StoreError),
 }
 
@@ -67,11 +70,14 @@ pub async fn serve<E: Env, D: Disk>(
             received.fetch_add(1, Ordering::Relaxed);
             let bytes =
                 call.message.payload.iter().map(|buf| buf.len()).sum::<usize>() + call.reply_bytes_max();
-            let job = buffers.decode(&mut call);
+            let (job, buffers) = (buffers.decode(&mut call), &buffers);
+            let bytes =
+                bytes + if matches!(job, Job::Gather(_)) { MAX_BYTES + GATHER_BUFFER_BYTES } else { 0 };
             let answered = async move {
                 match job {
                     Job::Io(request) => answer_io(driver, call, request).await,
                     Job::Pool(request) => answer_pool(driver, call, request).await,
+                    Job::Gather(request) => Box::pin(answer_gather(driver, &buffers.0, call, request)).await,
                     Job::Invalid(error) => reply_io(call, IoReply::error(error)),
                 }
                 bytes
@@ -89,10 +95,28 @@ pub async fn serve<E: Env, D: Disk>(
 }
 
 /// Executes an append or a read, and replies. Returns once its memory is free.
-async fn answer_io<E: Env, D: Disk>(driver: &Driver<E, D>, mut call: Call, request: IoRequest) {
-    let mut execution = pin!(driver.execute(request, Some(call.connection_token().into_flag())));
-    if let Some(reply) = with_deadline(call.cancelled(), execution.as_mut()).await {
-        return reply_io(call, reply);
+async fn answer_io<E: Env, D: Disk>(driver: &Driver<E, D>, call: Call, request: IoRequest) {
+    let execution = pin!(driver.execute(request, Some(call.connection_token().into_flag())));
+    answer(call, execution, reply_io).await;
+}
+
+/// Executes a gathered append, and replies. Returns once its memory is free.
+async fn answer_gather<E: Env, D: Disk>(
+    driver: &Driver<E, D>,
+    buffers: &BufPool,
+    call: Call,
+    request: Option<Box<GatherRequest>>,
+) {
+    let superseded = call.connection_token().into_flag();
+    let execution =
+        pin!(async { driver.gather(*request.ok_or(StoreError::OutOfRange)?, buffers, superseded).await });
+    answer(call, execution, |call, result| call.reply(&result.err().encode(), &[])).await;
+}
+
+/// Completes `execution`, and passes its output to `reply` unless the client has cancelled the call.
+async fn answer<F: Future>(mut call: Call, mut execution: Pin<&mut F>, reply: impl FnOnce(Call, F::Output)) {
+    if let Some(output) = with_deadline(call.cancelled(), execution.as_mut()).await {
+        return reply(call, output);
     }
     // Return the credit, so that a hung device does not block the connection's other requests.
     drop(call);
@@ -126,7 +150,7 @@ async fn answer_pool<E: Env, D: Disk>(driver: &Driver<E, D>, call: Call, request
     .await;
 }
 
-/// The memory for padded appends and for reads.
+/// The memory for padded and gathered appends, and for reads.
 struct Buffers(BufPool);
 
 impl Buffers {
@@ -149,6 +173,10 @@ impl Buffers {
                     offset,
                     operation: IoOperation::Read(self.allocate(reply_bytes)),
                 })
+            }
+            Some(Header::Gather) => {
+                let payload = payload.into_iter().next().map(BufMut::freeze);
+                Job::Gather(payload.as_ref().and_then(decode_gather).map(Box::new))
             }
             // A lane receives GC requests only through the pool of its own node.
             Some(Header::Pool { request: PoolRequest::ListenForGc { .. } }) => Job::Invalid(GONE),

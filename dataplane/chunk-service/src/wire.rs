@@ -1,19 +1,19 @@
 //! The messages of the chunk service: a tag byte and fixed little-endian fields, in a frame's arguments.
 //!
-//! Only chunk data, the entries of a listing, the request of a pull and the classes of a pool with several are payload.
+//! Only chunk data, the entries of a listing, the requests of pulls and gathered appends, and the classes of a pool with several are payload.
 //! Every value has exactly one encoding.
 
 use ashlar_engine::chunks::{
-    ChunkAddress, ChunkStat, CopyError, CopySpec, GcResponse, Inventory, Pull, RepairRank, Reserve, Seal,
-    StoreError, StoreNumbers, Verification,
+    ChunkAddress, ChunkStat, CopyError, CopySpec, Gather, GcResponse, Inventory, Pull, RepairRank, Reserve,
+    Seal, StoreError, StoreNumbers, Verification,
 };
 use ashlar_engine::ids::{
-    ChunkId, CreationNumber, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind,
-    SegmentSecret,
+    ChecksumSeed, ChunkId, CreationNumber, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId,
+    SegmentKind, SegmentSecret,
 };
 use ashlar_engine::protocol::{
-    ChunkState, ClassSpace, Detail, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest, PoolStatus, PullRequest,
-    REPLY_CLASSES_MAX,
+    ChunkState, ClassSpace, Detail, GatherRequest, PAGE_CHUNKS_MAX, Place, PoolReply, PoolRequest,
+    PoolStatus, PullRequest, REPLY_CLASSES_MAX,
 };
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Buf, ReactorId};
@@ -129,6 +129,23 @@ pub(crate) enum Header {
     Pool {
         request: PoolRequest,
     },
+    /// The payload is the request, as [`encode_gather`] returns it.
+    Gather,
+}
+
+/// The fields of a [`GatherRequest`] that have a fixed size. Its ranges, its head and its tail follow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct GatherFields {
+    target: ChunkAddress,
+    epoch: Epoch,
+    offset: u32,
+    source: ChunkAddress,
+    length: u32,
+    ranges_at: u32,
+    seed: ChecksumSeed,
+    checksum: u32,
+    range_count: u16,
+    head_bytes: u16,
 }
 
 /// The arguments of the reply to an append, a read or an invalid request.
@@ -169,6 +186,8 @@ structs! {
     CopySpec { length, verification, reads_back, rank }
     Pull { source_node, source, spec }
     PullRequest { target, epoch, pull }
+    ChecksumSeed { 0 }
+    GatherFields { target, epoch, offset, source, length, ranges_at, seed, checksum, range_count, head_bytes }
 }
 
 enums! {
@@ -176,6 +195,7 @@ enums! {
         1 => Append { id, place, offset, epoch, padding_bytes },
         2 => Read { id, place, offset },
         3 => Pool { request },
+        4 => Gather {},
     }
     PoolRequest {
         1 => Status {},
@@ -379,6 +399,56 @@ impl Wire for StoreError {
     }
 }
 
+/// Returns the payload of a gathered append.
+///
+/// # Panics
+/// If the request has more than 65,535 ranges, or a longer head. A batch has neither.
+pub(crate) fn encode_gather(request: GatherRequest) -> [Buf; 3] {
+    let GatherRequest { target, epoch, offset, source, gather } = request;
+    let Gather { length, head, ranges_at, ranges, tail, seed, checksum } = gather;
+    let [range_count, head_bytes] =
+        [ranges.len(), head.len()].map(|it| it.try_into().expect("it is a batch"));
+    let mut out = GatherFields {
+        target,
+        epoch,
+        offset,
+        source,
+        length,
+        ranges_at,
+        seed,
+        checksum,
+        range_count,
+        head_bytes,
+    }
+    .encode();
+    ranges.iter().flat_map(|range| [range.start, range.end]).for_each(|bound| bound.put(&mut out));
+    [Buf::from_heap(out[..].into()), head, tail]
+}
+
+/// Decodes the payload of a gathered append. Returns `None` unless the request is [valid](Gather::tail_at).
+pub(crate) fn decode_gather(payload: &Buf) -> Option<GatherRequest> {
+    let input = &mut &payload[..];
+    let GatherFields {
+        target,
+        epoch,
+        offset,
+        source,
+        length,
+        ranges_at,
+        seed,
+        checksum,
+        range_count,
+        head_bytes,
+    } = Wire::take(input)?;
+    let ranges =
+        (0..range_count).map(|_| Some(u32::take(input)?..u32::take(input)?)).collect::<Option<_>>()?;
+    let (head_at, head_bytes) = (payload.len() - input.len(), usize::from(head_bytes));
+    let tail_bytes = input.len().checked_sub(head_bytes)?;
+    let (head, tail) = (payload.slice(head_at, head_bytes), payload.slice(head_at + head_bytes, tail_bytes));
+    let gather = Gather { length, head, ranges_at, ranges, tail, seed, checksum };
+    gather.tail_at().map(|_| GatherRequest { target, epoch, offset, source, gather })
+}
+
 /// Returns the largest payload of the reply to `request`, in bytes.
 pub(crate) fn pool_reply_bytes_max(request: &PoolRequest) -> usize {
     let chunk_bytes = match request {
@@ -457,6 +527,9 @@ pub fn fuzz(data: &[u8]) {
         assert!(encoded[..] == *data && data.len() <= ARGS_BYTES_MAX);
     }
     assert!(PullRequest::decode(data).is_none_or(|request| request.encode()[..] == *data));
+    if let Some(request) = decode_gather(&Buf::from_heap(data.into())) {
+        assert_eq!(encode_gather(request).map(|part| part.to_vec()).concat(), data);
+    }
     let lane = LaneId::take(&mut &*data);
     if let Some(chunks) = lane.and_then(|lane| decode_page(data, lane, None, None)) {
         assert_eq!(chunks.iter().flat_map(Wire::encode).collect::<Vec<_>>(), data);
@@ -548,6 +621,31 @@ mod tests {
         assert!((0..bytes.len()).all(|len| PullRequest::decode(&bytes[..len]).is_none()));
         fuzz_each_bit(&bytes);
         fuzz_each_bit(&Some(CopyError::Target(StoreError::Fenced { fence: 7 })).encode());
+    }
+
+    #[test]
+    fn a_gathered_append_has_one_encoding_and_stays_within_its_length() {
+        let address = |segment| ChunkAddress { id: state(segment).stat.id, place: state(segment).place };
+        let encode = |length, ranges: &[std::ops::Range<u32>]| {
+            let (head, tail) = (Buf::from_static(b"head"), Buf::from_static(b"tail"));
+            let (ranges, seed) = (ranges.to_vec(), ChecksumSeed(5));
+            let gather = Gather { length, head, ranges_at: 64, ranges, tail, seed, checksum: 6 };
+            let request = GatherRequest {
+                target: address(2),
+                epoch: Epoch(3),
+                offset: 4096,
+                source: address(1),
+                gather,
+            };
+            encode_gather(request).iter().flat_map(|part| part.to_vec()).collect::<Bytes>()
+        };
+        let is_valid = |bytes: Bytes| decode_gather(&Buf::from_heap(bytes[..].into())).is_some();
+        assert!(is_valid(encode(196, &[0..64, 128..192])));
+        fuzz_each_bit(&encode(196, &[0..64, 128..192]));
+        assert!(!is_valid(encode(195, &[0..64, 128..192])) && !is_valid(encode((1 << 20) + 1, &[])));
+        for ranges in [[128..192, 0..64], [0..64, 63..64], [0..64, 64..64], [0..64, u32::MAX - 1..u32::MAX]] {
+            assert!(!is_valid(encode(4096, &ranges)), "{ranges:?}");
+        }
     }
 
     #[test]

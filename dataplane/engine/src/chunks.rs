@@ -6,17 +6,18 @@
 
 use std::future::{Future, pending, ready};
 use std::hash::{Hash, Hasher};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use ashlar_env::BufPool;
-use ashlar_env::buf::{Buf, BufMut, PoolPlan};
+use ashlar_env::buf::{Buf, BufMut, MAX_BYTES, PoolPlan};
 use ashlar_env::disk::DiskError;
 use ashlar_env::mesh::ReactorId;
 use rustc_hash::FxHasher;
 
 use crate::ids::{
-    ChunkId, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind, SegmentSecret,
+    ChecksumSeed, ChunkId, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentId, SegmentKind,
+    SegmentSecret,
 };
 use crate::slices::walk;
 
@@ -307,6 +308,44 @@ pub struct Pull {
     pub spec: CopySpec,
 }
 
+/// Describes the bytes of an append to a node that has most of them already, in a chunk that is called the *source*.
+///
+/// ```text
+/// | head | zeros | range 0 | range 1 | ... | tail | zeros |
+/// 0              ranges_at                                length
+/// ```
+#[derive(Clone, Debug)]
+pub struct Gather {
+    /// The length of the append, in bytes. At most [`MAX_BYTES`].
+    pub length: u32,
+    /// Its first bytes.
+    pub head: Buf,
+    /// The offset of the first range in the append, in bytes.
+    pub ranges_at: u32,
+    /// Byte ranges of the source. They ascend, are not empty, and do not overlap.
+    pub ranges: Vec<Range<u32>>,
+    /// The bytes that follow the last range.
+    pub tail: Buf,
+    /// The seed of the lane's checksums. Without it, a host could prepare stale bytes that have the right checksum.
+    pub seed: ChecksumSeed,
+    /// The checksum of all `length` bytes.
+    pub checksum: u32,
+}
+
+impl Gather {
+    /// Returns the offset of [`Self::tail`] in the append, in bytes. Returns `None` if a field violates its rules.
+    #[must_use]
+    pub fn tail_at(&self) -> Option<usize> {
+        let is_ascending = self.ranges.array_windows().all(|[a, b]| a.end <= b.start);
+        let is_valid = |range: &Range<u32>| !range.is_empty() && range.end <= u32::MAX - LANE_ALIGN_BYTES;
+        let at = self.ranges_at as usize + self.ranges.iter().map(Range::len).sum::<usize>();
+        let fits = self.head.len() <= self.ranges_at as usize
+            && at + self.tail.len() <= self.length as usize
+            && (1..=MAX_BYTES).contains(&(self.length as usize));
+        (fits && is_ascending && self.ranges.iter().all(is_valid)).then_some(at)
+    }
+}
+
 /// Why a copy has failed. Its chunk may have any contents then, and must not be sealed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CopyError {
@@ -405,6 +444,26 @@ pub trait Chunk: Clone + 'static {
     /// [`CopyError`]. It is [`CopyError::SourceUnreachable`] for a chunk [of this node](Self::is_local).
     fn pull(&self, epoch: Epoch, pull: Pull) -> impl Future<Output = Result<(), CopyError>> + 'static {
         let _ = (epoch, pull);
+        ready(Err(CopyError::SourceUnreachable))
+    }
+
+    /// Has the chunk's node assemble the bytes of an [append](Self::append) as `gather` describes them, from its own chunk
+    /// `source`. The node appends those bytes only if they have the checksum in `gather`. No other append to this chunk may be in
+    /// flight.
+    ///
+    /// After an error, or if the future is dropped, the append may or may not take effect. The caller may then append the same
+    /// bytes itself, because a store takes the repetition of its last append for a retry.
+    ///
+    /// # Errors
+    /// [`CopyError`]. It is [`CopyError::SourceUnreachable`] for a chunk [of this node](Self::is_local).
+    fn gather(
+        &self,
+        epoch: Epoch,
+        offset: u32,
+        source: ChunkAddress,
+        gather: Gather,
+    ) -> impl Future<Output = Result<(), CopyError>> + 'static {
+        let _ = (epoch, offset, source, gather);
         ready(Err(CopyError::SourceUnreachable))
     }
 

@@ -2,8 +2,8 @@
 //!
 //! An [`IoRequest`] goes to the reactor that drives the chunk's device, and a [`PoolRequest`] to the reactor that has
 //! the pool. A [`Transport`] carries both: the [`Driver`](crate::store::Driver) of a reactor passes them by reference,
-//! and `ashlar-chunk-service` encodes them. A [`PullRequest`] only goes to another node, and runs on the reactor that
-//! receives it. `docs/design/chunk-service.md` describes the guarantees.
+//! and `ashlar-chunk-service` encodes them. A [`PullRequest`] or a [`GatherRequest`] only goes to another node, and runs on
+//! the reactor that receives it. `docs/design/chunk-service.md` describes the guarantees.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -17,8 +17,8 @@ use smallvec::SmallVec;
 
 pub use crate::chunks::Place;
 use crate::chunks::{
-    ChunkAddress, ChunkStat, CopyError, GcResponse, Inventory, Pull, RepairRank, Reserve, Seal, StoreError,
-    StoreNumbers,
+    ChunkAddress, ChunkStat, CopyError, Gather, GcResponse, Inventory, Pull, RepairRank, Reserve, Seal,
+    StoreError, StoreNumbers,
 };
 use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, REPLICAS_MAX, SegmentSecret};
 
@@ -84,6 +84,21 @@ pub struct PullRequest {
     pub epoch: Epoch,
     /// What to copy.
     pub pull: Pull,
+}
+
+/// Asks a node to assemble an append from one of its own chunks. See [`Chunk::gather`](crate::chunks::Chunk::gather).
+#[derive(Clone, Debug)]
+pub struct GatherRequest {
+    /// The chunk to append to.
+    pub target: ChunkAddress,
+    /// The epoch of its writer.
+    pub epoch: Epoch,
+    /// The offset of the append in that chunk, in bytes.
+    pub offset: u32,
+    /// The chunk to read, which is on the same node.
+    pub source: ChunkAddress,
+    /// The bytes to append.
+    pub gather: Gather,
 }
 
 /// A request to a pool.
@@ -329,6 +344,9 @@ pub trait Transport {
 
     /// Sends a pull to another node. Dropping the future cancels the pull. It fails with [`GONE`] if there is no reply.
     fn pull(&self, request: PullRequest) -> BoxedFuture<Result<(), CopyError>>;
+
+    /// Sends a gathered append to another node. It has no order with other requests. It fails with [`GONE`] if there is no reply.
+    fn gather(&self, request: GatherRequest) -> BoxedFuture<Result<(), CopyError>>;
 }
 
 /// Returns a function that delivers a value, and the future of that value.

@@ -1,6 +1,7 @@
 //! Batch streams, which write map pages for checkpoints and relocated data for compaction.
 
 use std::future::{Future, poll_fn};
+use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::Poll;
@@ -12,13 +13,13 @@ use crate::chunks::{Chunks, heap_buffer};
 use crate::format::batch::{self, Header, ITEM_BYTES, ITEMS_MAX, Item};
 use crate::format::relocation_index::RelocationIndex;
 use crate::format::translation::granules;
-use crate::ids::{SegmentId, SegmentKind, TagKey};
+use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind, TagKey};
 use crate::lane::LaneError;
 use crate::lane::base::Base;
 use crate::lane::pools::Pools;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::map::Address;
-use crate::segment::{ReplicaError, SegmentWriter};
+use crate::segment::{Origin, ReplicaError, SegmentWriter};
 
 /// An append in flight.
 type Append = Pin<Box<dyn Future<Output = Result<u32, ReplicaError>>>>;
@@ -32,6 +33,8 @@ pub struct Stream<C: Chunks> {
     items: Vec<Item>,
     payload_bytes: usize,
     lead: usize,
+    /// The segment from which the payload was relocated, and its byte ranges there.
+    source: Option<(SegmentId, Vec<Range<u32>>)>,
     /// The relocation index to write at the end of the segment, and the bytes reserved for it there.
     index: RelocationIndex,
     index_reserve_bytes: usize,
@@ -82,6 +85,7 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
             items: Vec::new(),
             payload_bytes: 0,
             lead,
+            source: None,
             index: RelocationIndex::default(),
             index_reserve_bytes,
             in_flight: None,
@@ -131,9 +135,30 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
         Ok(address)
     }
 
+    /// Appends `item` of the segment `victim`, which has the `bytes`, like [`Self::push_item`]. The stream must be
+    /// [flushed](Self::finish_stream) before it gets an item of another victim.
+    pub(crate) async fn push_relocated(
+        &self,
+        stream: &mut Stream<C>,
+        victim: SegmentId,
+        item: Item,
+        bytes: &[u8],
+    ) -> Result<Address, LaneError> {
+        let address = self.push_item(stream, item, bytes).await?;
+        let (source, ranges) = stream.source.get_or_insert((victim, Vec::new()));
+        assert_eq!(*source, victim, "a batch has items of two victims");
+        let start = item.position * GRANULE_BYTES as u32;
+        match ranges.last_mut() {
+            Some(last) if last.end == start => last.end += bytes.len() as u32,
+            _ => ranges.push(start..start + bytes.len() as u32),
+        }
+        Ok(address)
+    }
+
     /// Submits the current batch, if there is one.
     async fn close_batch(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
         let Some(mut batch) = stream.batch.take() else { return Ok(()) };
+        let source = stream.source.take();
         let header = Header {
             items: stream.items.len() as u32,
             lead_bytes: stream.lead as u32,
@@ -151,7 +176,14 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
         stream.items.clear();
         stream.payload_bytes = 0;
         // Poll once to start the append; its completion is awaited later.
-        let mut append: Append = Box::pin(stream.writer.append(&[batch.freeze()]));
+        let mut append: Append = match source {
+            Some((segment, ranges)) => {
+                let (head_bytes, tail) = (batch::HEADER_BYTES, header.items_at()..header.bytes());
+                let origin = Origin { segment, head_bytes, ranges_at: stream.lead, ranges, tail };
+                Box::pin(stream.writer.append_copy(batch.freeze(), origin))
+            }
+            None => Box::pin(stream.writer.append(&[batch.freeze()])),
+        };
         match poll_fn(|cx| Poll::Ready(append.as_mut().poll(cx))).await {
             Poll::Ready(appended) => appended.map(drop)?,
             Poll::Pending => stream.in_flight = Some(append),

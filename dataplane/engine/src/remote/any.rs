@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use super::{Link, RemoteChunk, RemoteStore, UnionStore};
 use crate::chunks::{
-    Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, GcResponse, Inventory, Numbers, Pull, RepairRank,
-    Reservation, Reserve, Seal, StoreError, StoreInfo, StoreNumbers,
+    Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, Gather, GcResponse, Inventory, Numbers, Pull,
+    RepairRank, Reservation, Reserve, Seal, StoreError, StoreInfo, StoreNumbers,
 };
 use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentId, SegmentSecret};
 use crate::protocol::{BoxedFuture, ChunkState};
@@ -410,6 +410,19 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         match self {
             Self::Local(chunk) => Box::pin(chunk.pull(epoch, pull)) as BoxedFuture<_>,
             Self::Remote(chunk, _) => Box::pin(chunk.pull(epoch, pull)),
+        }
+    }
+
+    fn gather(
+        &self,
+        epoch: Epoch,
+        offset: u32,
+        source: ChunkAddress,
+        gather: Gather,
+    ) -> impl Future<Output = Result<(), CopyError>> + 'static {
+        match self {
+            Self::Local(chunk) => Box::pin(chunk.gather(epoch, offset, source, gather)) as BoxedFuture<_>,
+            Self::Remote(chunk, _) => Box::pin(chunk.gather(epoch, offset, source, gather)),
         }
     }
 

@@ -14,8 +14,8 @@ use super::store::Store;
 use crate::chunks::CopyError;
 use crate::ids::DeviceClass;
 use crate::protocol::{
-    BoxedFuture, ClassSpace, FailedAt, GONE, IoCompletion, IoReply, IoRequest, NoReply, PoolReply,
-    PoolRequest, PoolStatus, PullRequest, Reachability, Transport, one_shot,
+    BoxedFuture, ClassSpace, FailedAt, GONE, GatherRequest, IoCompletion, IoReply, IoRequest, NoReply,
+    PoolReply, PoolRequest, PoolStatus, PullRequest, Reachability, Transport, one_shot,
 };
 
 /// The interval at which an idle link asks for the status of the pool.
@@ -136,6 +136,13 @@ impl Link {
     pub(super) fn pull(&self, request: PullRequest) -> BoxedFuture<Result<(), CopyError>> {
         match self.transport.upgrade() {
             Some(transport) => transport.pull(request),
+            None => Box::pin(ready(Err(GONE.into()))),
+        }
+    }
+
+    pub(super) fn gather(&self, request: GatherRequest) -> BoxedFuture<Result<(), CopyError>> {
+        match self.transport.upgrade() {
+            Some(transport) => transport.gather(request),
             None => Box::pin(ready(Err(GONE.into()))),
         }
     }

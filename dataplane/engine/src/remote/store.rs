@@ -15,12 +15,12 @@ use uuid::Uuid;
 
 use super::Link;
 use crate::chunks::{
-    ALL_NUMBERS, Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, GcResponse, Inventory, Numbers, Pull,
-    RepairRank, Reservation, Reserve, Seal, StoreError, StoreInfo, StoreNumbers,
+    ALL_NUMBERS, Chunk, ChunkAddress, ChunkStat, Chunks, CopyError, Gather, GcResponse, Inventory, Numbers,
+    Pull, RepairRank, Reservation, Reserve, Seal, StoreError, StoreInfo, StoreNumbers,
 };
 use crate::ids::{ChunkId, DeviceClass, Epoch, LaneId, LaneKey, SegmentSecret};
 use crate::protocol::{
-    ChunkState, ClassSpace, Detail, FailedAt, GONE, IoOperation, IoReply, IoRequest, NoReply,
+    ChunkState, ClassSpace, Detail, FailedAt, GONE, GatherRequest, IoOperation, IoReply, IoRequest, NoReply,
     PAGE_CHUNKS_MAX, PoolReply, PoolRequest, PoolStatus, PullRequest,
 };
 use crate::slices::{self, dispose, drain};
@@ -738,6 +738,21 @@ impl Chunk for RemoteChunk {
             }
             result
         }
+    }
+
+    fn gather(
+        &self,
+        epoch: Epoch,
+        offset: u32,
+        source: ChunkAddress,
+        gather: Gather,
+    ) -> impl Future<Output = Result<(), CopyError>> + 'static {
+        let ChunkState { stat, place, .. } = self.state();
+        let request =
+            GatherRequest { target: ChunkAddress { id: stat.id, place }, epoch, offset, source, gather };
+        // No append may succeed after one that has failed.
+        let sent = self.entry.failed_at.get().is_none().then(|| self.store.link.gather(request));
+        async move { sent.ok_or(GONE)?.await }
     }
 
     fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {

@@ -64,7 +64,7 @@ pub(crate) use stores::ByLocality;
 pub use stores::Connect;
 pub(crate) use unseen::Unseen;
 pub use unseen::{Cut, UnseenStore};
-pub use writer::SegmentWriter;
+pub use writer::{Origin, SegmentWriter};
 
 /// A store error and the number of that store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

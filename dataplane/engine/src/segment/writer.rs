@@ -1,16 +1,22 @@
 //! Raw appends to a replicated segment, for map pages, checkpoints and blocks relocated by compaction.
 
 use std::cell::Cell;
-use std::future::Future;
+use std::future::{Future, poll_fn, ready};
+use std::ops::Range;
 use std::rc::Rc;
+use std::task::Poll;
 
 use ashlar_env::Buf;
+use ashlar_env::join::join;
+use ashlar_env::timeout::with_deadline;
 use smallvec::SmallVec;
 
 use super::{Replica, ReplicaError, Replicas, Segments};
-use crate::chunks::{Chunk, Chunks, Reserve, StoreError};
+use crate::chunks::{Chunk, ChunkAddress, Chunks, Gather, Reserve, StoreError};
 use crate::encryption::CiphertextChecksum;
 use crate::ids::{Epoch, SegmentId, SegmentKind, SegmentSecret, StoreSet};
+use crate::layout::StoreKind;
+use crate::protocol::BoxedFuture;
 
 /// Writes one segment from creation to seal.
 ///
@@ -31,10 +37,37 @@ pub struct SegmentWriter<C: Chunks> {
     replicas: Replicas<C::Chunk>,
     /// The replicas that have been dropped.
     dropped: Rc<Cell<StoreSet>>,
+    /// The replicas whose node has failed or delayed a gathered append. They get the bytes for the rest of this segment.
+    cannot_gather: Rc<Cell<StoreSet>>,
     end: u32,
     checksum: CiphertextChecksum,
     bytes_max: u32,
     align_bytes: u32,
+}
+
+/// Where the bytes of an append come from. All bytes that no field covers are zeros.
+pub struct Origin {
+    /// The segment from which most of them were copied.
+    pub segment: SegmentId,
+    /// The number of new bytes at the start of the append.
+    pub head_bytes: usize,
+    /// The offset in the append at which the copied bytes begin.
+    pub ranges_at: usize,
+    /// The places of the copied bytes in `segment`, in ascending order.
+    pub ranges: Vec<Range<u32>>,
+    /// The place in the append of the new bytes that follow the copied ones.
+    pub tail: Range<usize>,
+}
+
+/// An append to one replica.
+type Append = BoxedFuture<Result<(), StoreError>>;
+
+/// Polls `append` once, which starts it.
+async fn started(mut append: Append) -> Append {
+    match poll_fn(|cx| Poll::Ready(append.as_mut().poll(cx))).await {
+        Poll::Ready(result) => Box::pin(ready(result)),
+        Poll::Pending => append,
+    }
 }
 
 /// Combines the per-replica results of one operation and drops the failed replicas. Fails if no replica
@@ -96,6 +129,7 @@ impl<C: Chunks> SegmentWriter<C> {
             epoch,
             replicas,
             dropped: Rc::default(),
+            cannot_gather: Rc::default(),
             end: 0,
             checksum: CiphertextChecksum::default(),
             bytes_max,
@@ -161,36 +195,114 @@ impl<C: Chunks> SegmentWriter<C> {
     /// # Errors
     /// [`StoreError::OutOfRange`] if the data does not fit or is misaligned; otherwise the first store error.
     pub fn append(&mut self, data: &[Buf]) -> impl Future<Output = Result<u32, ReplicaError>> + use<C> {
-        let bytes: usize = data.iter().map(|piece| piece.len()).sum();
-        let aligned = data.iter().all(|piece| piece.len().is_multiple_of(self.align_bytes as usize));
-        let fits = aligned && bytes <= self.remaining_bytes() as usize;
-        let offset = self.end;
-        let mut appends = Vec::new();
-        if fits {
-            let mut stored = SmallVec::<Buf, 4>::new();
-            for piece in data {
-                stored.push(self.segments.cipher().encrypted(self.segment, self.end, piece.clone()));
-                self.end += piece.len() as u32;
-            }
-            self.checksum.add(self.segments.cipher(), offset, &stored);
-            self.drop_absent();
-            let dropped = self.dropped.get();
-            let is_active = |replica: &&Replica<C::Chunk>| !dropped.contains(replica.store_number);
-            for Replica { store_number, chunk } in self.replicas.iter().filter(is_active).cloned() {
-                let (epoch, data) = (self.epoch, stored.clone());
-                appends.push((store_number, async move { chunk.append(epoch, offset, &data).await }));
-            }
-        }
+        self.append_or_gather(data, None)
+    }
+
+    /// Appends `data` like [`Self::append`]. Most of its bytes are copies from a sealed segment, as `origin` describes.
+    /// Another node that has a replica of that segment [gathers](Chunk::gather) the bytes there, so they do not cross the network.
+    ///
+    /// No other append may be in flight.
+    pub fn append_copy(
+        &mut self,
+        data: Buf,
+        origin: Origin,
+    ) -> impl Future<Output = Result<u32, ReplicaError>> + use<C> {
+        self.append_or_gather(&[data], Some(origin))
+    }
+
+    fn append_or_gather(
+        &mut self,
+        data: &[Buf],
+        origin: Option<Origin>,
+    ) -> impl Future<Output = Result<u32, ReplicaError>> + use<C> {
+        let (offset, epoch, stored) = (self.end, self.epoch, self.claim(data));
+        self.drop_absent();
+        let mut replicas = self.replicas.clone();
+        replicas.retain(|replica| !self.dropped.get().contains(replica.store_number));
+        let gathers =
+            origin.filter(|_| stored.is_some()).map(|it| self.plan_gathers(&replicas, &data[0], it));
         let (segments, dropped) = (self.segments.clone(), Rc::clone(&self.dropped));
-        let (segment, all) = ((self.segment, self.kind), self.all());
+        let (segment, all, cannot_gather) =
+            ((self.segment, self.kind), self.all(), Rc::clone(&self.cannot_gather));
         async move {
-            if !fits {
-                return Err(ReplicaError { store_number: 0, error: StoreError::OutOfRange });
+            let stored = stored.ok_or(ReplicaError { store_number: 0, error: StoreError::OutOfRange })?;
+            let gathers = gathers.unwrap_or_default();
+            let asked: StoreSet = gathers.iter().map(|(replica, ..)| replica.store_number).collect();
+            let append = |chunk: &C::Chunk| Box::pin(chunk.append(epoch, offset, &stored)) as Append;
+            let mut appends = Vec::new();
+            for Replica { store_number, chunk } in
+                replicas.iter().filter(|it| !asked.contains(it.store_number))
+            {
+                appends.push((*store_number, started(append(chunk)).await));
             }
+            // A node may be slow to read, and yet write well. Its gathered append therefore has a timeout of its own, after
+            // which the node gets the bytes. Only the append of those bytes can cost the segment a replica.
+            let gathered =
+                join(gathers.into_iter().map(async |(Replica { store_number, chunk }, source, gather)| {
+                    let timer = segments.lag_timer(1).unwrap_or_else(|| segments.timer());
+                    if with_deadline(timer, chunk.gather(epoch, offset, source, gather)).await == Some(Ok(()))
+                    {
+                        return (store_number, Box::pin(ready(Ok(()))) as Append);
+                    }
+                    cannot_gather.update(|stores| stores.with(StoreSet::single(store_number)));
+                    (store_number, started(append(&chunk)).await)
+                }));
+            appends.extend(gathered.await);
             let results = segments.join_stores(segments.timer(), appends).await;
             merge_results(&segments, segment, &dropped, all, results)?;
             Ok(offset)
         }
+    }
+
+    /// Claims the range for `data`, and returns the bytes to store there. Returns `None` if they are misaligned or do not fit.
+    fn claim(&mut self, data: &[Buf]) -> Option<SmallVec<Buf, 4>> {
+        let bytes: usize = data.iter().map(|piece| piece.len()).sum();
+        let is_aligned = data.iter().all(|piece| piece.len().is_multiple_of(self.align_bytes as usize));
+        if !is_aligned || bytes > self.remaining_bytes() as usize {
+            return None;
+        }
+        let (offset, mut stored) = (self.end, SmallVec::new());
+        for piece in data {
+            stored.push(self.segments.cipher().encrypted(self.segment, self.end, piece.clone()));
+            self.end += piece.len() as u32;
+        }
+        self.checksum.add(self.segments.cipher(), offset, &stored);
+        Some(stored)
+    }
+
+    /// Returns those of `replicas` whose nodes can gather `data`, each with the chunk to read and its instructions.
+    fn plan_gathers(
+        &self,
+        replicas: &[Replica<C::Chunk>],
+        data: &Buf,
+        Origin { segment, head_bytes, ranges_at, ranges, tail }: Origin,
+    ) -> Vec<(Replica<C::Chunk>, ChunkAddress, Gather)> {
+        // The ciphertext of a block depends on its place, and only the owner has the key.
+        if self.segments.cipher().has_key() {
+            return Vec::new();
+        }
+        let sources = self.segments.replicas(segment);
+        let source_of = |replica: &Replica<C::Chunk>| {
+            let node = self.segments.node_of(StoreKind::Replicas, replica.store_number)?;
+            let is_there = |it: &&Replica<C::Chunk>| {
+                self.segments.node_of(StoreKind::Replicas, it.store_number) == Some(node)
+                    && !it.chunk.is_failing()
+            };
+            sources.iter().find(is_there)?.chunk.address()
+        };
+        let may_gather = |it: &&Replica<C::Chunk>| {
+            !it.chunk.is_local() && !self.cannot_gather.get().contains(it.store_number)
+        };
+        let pairs: Vec<_> =
+            replicas.iter().filter(may_gather).filter_map(|it| Some((it, source_of(it)?))).collect();
+        if pairs.is_empty() {
+            return Vec::new();
+        }
+        let seed = self.secret().checksum_seed();
+        let (head, tail) = (data.slice(0, head_bytes), data.slice(tail.start, tail.len()));
+        let (length, ranges_at, checksum) = (data.len() as u32, ranges_at as u32, seed.checksum(data));
+        let gather = Gather { length, head, ranges_at, ranges, tail, seed, checksum };
+        pairs.into_iter().map(|(replica, source)| (replica.clone(), source, gather.clone())).collect()
     }
 
     /// Seals the segment at its current length, and returns its number and that length in bytes. All appends must have

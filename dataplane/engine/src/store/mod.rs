@@ -86,7 +86,7 @@ use chunk::{ChunkEntry, State};
 use descriptions::Descriptions;
 use device::{Device, Side};
 pub(crate) use driver::PoolService;
-pub use driver::{Attachment, Driver, MessageCounters, StoreMessage, Superseded};
+pub use driver::{Attachment, Driver, GATHER_BUFFER_BYTES, MessageCounters, StoreMessage, Superseded};
 pub use error::{FormatError, OpenError};
 use fences::Fences;
 pub use mkfs::FormatOptions;

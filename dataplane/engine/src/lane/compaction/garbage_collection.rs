@@ -207,8 +207,8 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
             if stream.is_none() {
                 *stream = Some(self.batches.open_stream(SegmentKind::Relocated).await?);
             }
-            let to =
-                self.batches.push_item(stream.as_mut().expect("the stream is open"), *item, stored).await?;
+            let stream = stream.as_mut().expect("the stream is open");
+            let to = self.batches.push_relocated(stream, victim, *item, stored).await?;
             let (from, granules) = (item.address.position, u32::from(item.granules));
             let run = Run { from, granules, target: to.segment, to: to.position };
             moves.entry(item.address.segment).or_default().push(run);

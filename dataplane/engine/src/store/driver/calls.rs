@@ -17,8 +17,8 @@ use super::Driver;
 use super::order::{Way, Writer};
 use crate::chunks::CopyError;
 use crate::protocol::{
-    BoxedFuture, IoCompletion, IoOperation, IoReply, IoRequest, PoolCompletion, PoolReply, PoolRequest,
-    PullRequest, Reachability, Transport,
+    BoxedFuture, GatherRequest, IoCompletion, IoOperation, IoReply, IoRequest, PoolCompletion, PoolReply,
+    PoolRequest, PullRequest, Reachability, Transport,
 };
 
 /// A flag that is set once a request must no longer start, because its client has connected again. The requests of
@@ -237,6 +237,11 @@ impl<E: Env, D: Disk> Transport for Driver<E, D> {
 
     /// A lane fills the chunks of its own node itself.
     fn pull(&self, _: PullRequest) -> BoxedFuture<Result<(), CopyError>> {
+        Box::pin(ready(Err(CopyError::SourceUnreachable)))
+    }
+
+    /// A lane passes its buffers to the devices of its own node by reference, which costs less.
+    fn gather(&self, _: GatherRequest) -> BoxedFuture<Result<(), CopyError>> {
         Box::pin(ready(Err(CopyError::SourceUnreachable)))
     }
 }

@@ -6,6 +6,7 @@
 //! when its device is opened again, after which its chunks take no appends.
 
 mod calls;
+mod gather;
 mod order;
 mod queue;
 mod sender;
@@ -24,6 +25,7 @@ use uuid::Uuid;
 
 use self::calls::{Caller, IoCall, Message, Pending, is_set};
 pub use self::calls::{StoreMessage, Superseded};
+pub use self::gather::GATHER_BUFFER_BYTES;
 use self::order::ChangeOrder;
 use self::queue::RequestQueue;
 use self::sender::{Sender, spawn_sender};

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,8 +10,8 @@ use std::time::Duration;
 use ashlar_engine::chunks::{CopyError, Verification};
 use ashlar_engine::ids::{ChunkId, Epoch, SegmentId};
 use ashlar_engine::protocol::{
-    BoxedFuture, Detail, GONE, IoCompletion, IoOperation, IoReply, IoRequest, NoReply, PoolCompletion,
-    PoolReply, PoolRequest, PullRequest, Reachability, Transport, one_shot,
+    BoxedFuture, Detail, GONE, GatherRequest, IoCompletion, IoOperation, IoReply, IoRequest, NoReply,
+    PoolCompletion, PoolReply, PoolRequest, PullRequest, Reachability, Transport, one_shot,
 };
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Clock, Rng, Spawn};
@@ -44,6 +45,10 @@ pub struct Wire {
     pub read_bytes: RefCell<BTreeMap<(NodeId, NodeId), u64>>,
     /// The bytes that were sent to each node in appends, or that it was asked to pull.
     pub appended: RefCell<BTreeMap<NodeId, u64>>,
+    /// The bytes that each node has appended from its own chunks.
+    pub gathered: RefCell<BTreeMap<NodeId, u64>>,
+    /// The gathered appends for this node get no answer, as if it was slow to read.
+    pub unanswered_gathers: Cell<Option<NodeId>>,
     /// True if the nodes that start from now on pull as fast as they can.
     pub is_unpaced: Cell<bool>,
     /// The nodes that fence and list, but on which no operation on a chunk ever completes.
@@ -162,6 +167,25 @@ impl Transport for Faulty {
                 (Err(CopyError::NotIntact), _) => "pull: its source was not intact",
                 (Err(CopyError::Target(_)), _) => "pull: its target failed",
             });
+            result
+        })
+    }
+
+    fn gather(&self, request: GatherRequest) -> BoxedFuture<Result<(), CopyError>> {
+        if self.is_hung() || self.wire.unanswered_gathers.get() == Some(self.node) {
+            return Box::pin(pending());
+        }
+        let (length, this) = (request.gather.length, self.clone());
+        let gathered = self.inner.gather(request);
+        Box::pin(async move {
+            let result = gathered.await;
+            this.env.marks().hit(match result {
+                Ok(()) => "gather: it was appended",
+                Err(CopyError::NotIntact) => "gather: its source was not intact",
+                Err(_) => "gather: its target failed",
+            });
+            *this.wire.gathered.borrow_mut().entry(this.node).or_default() +=
+                u64::from(length * u32::from(result.is_ok()));
             result
         })
     }

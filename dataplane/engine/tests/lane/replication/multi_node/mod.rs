@@ -6,6 +6,7 @@
 //! same holds if another node takes the lane over from a live owner, which can then no longer write.
 
 mod auditor;
+mod compaction;
 mod coordinator;
 mod deposed_owner;
 mod endings;
@@ -766,7 +767,8 @@ fn simulate_boxed(
 }
 
 /// Coverage marks that the seeds must reach.
-const REQUIRED_MARKS: [&str; 14] = [
+const REQUIRED_MARKS: [&str; 15] = [
+    "gather: it was appended",
     "pull: its checksum was verified",
     "pull: its structures were verified",
     "pull: its source was unreachable",
