@@ -226,7 +226,13 @@ impl Collector for Throttles {
 #[derive(Debug)]
 struct Reactors(Vec<Arc<StorageCounters>>);
 
-const REACTORS: [Row<StorageCounters>; 6] = [
+const REACTORS: [Row<StorageCounters>; 7] = [
+    (
+        "ashlar_reactor_peer_sent",
+        "Bytes that a reactor has sent to other nodes: replicas, forwarded I/O and copies",
+        Some(Unit::Bytes),
+        |c| c.peer_sent_bytes.load(Ordering::Relaxed),
+    ),
     ("ashlar_reactor_device_writes", "Writes that a reactor has submitted to devices", None, |c| {
         c.device_writes.load(Ordering::Relaxed)
     }),

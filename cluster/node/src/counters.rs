@@ -38,6 +38,8 @@ pub struct StorageCounters {
     pub device_writes: AtomicU64,
     /// The requests of the chunk service that it has received from other nodes.
     pub replica_requests: AtomicU64,
+    /// The bytes that it has sent to other nodes.
+    pub peer_sent_bytes: Arc<AtomicU64>,
     /// The operations on log-structured volumes that it has executed.
     pub volume_operations: Arc<AtomicU64>,
     /// The messages about chunks that it has received from other reactors.

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::IoSlice;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -79,7 +80,7 @@ pub(crate) async fn run<E: Env>(
             }
             tick_at = env.now().plus(config.keepalive_interval);
         }
-        let has_more_output = outbox.poll(cx, &mut link, role)?.is_ready();
+        let has_more_output = outbox.poll(cx, &mut link, role, &shared.sent_bytes)?.is_ready();
         if has_more_input || has_more_output {
             env.yield_task(cx);
         }
@@ -229,6 +230,7 @@ impl Outbox {
         cx: &mut Context<'_>,
         link: &mut Link<impl Stream>,
         role: &impl Role,
+        sent_bytes: &AtomicU64,
     ) -> Poll<Result<(), ConnectionError>> {
         let mut spent = 0;
         while spent < SLICE_BYTES {
@@ -243,6 +245,7 @@ impl Outbox {
             }
             slices[0].advance(self.offset);
             let len = ready!(link.poll_send(cx, &slices[..self.segments.len().min(SLICES_MAX)]))?;
+            sent_bytes.fetch_add(len as u64, Ordering::Relaxed);
             self.bytes -= len;
             self.offset += len;
             while let Some(sent) = self.segments.pop_front_if(|first| first.bytes().len() <= self.offset) {

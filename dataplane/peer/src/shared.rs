@@ -4,6 +4,7 @@ use std::cell::{Cell, Ref, RefCell};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use ashlar_env::{BufPool, Env};
 
@@ -60,6 +61,8 @@ pub(crate) struct Shared<E> {
     identity: Identity,
     tls: RefCell<Tls>,
     pub pool: BufPool,
+    /// See [`Endpoint::sent_bytes`](crate::Endpoint::sent_bytes).
+    pub sent_bytes: Arc<AtomicU64>,
     pub planted: Cell<Option<Planted>>,
     pub membership: Rc<dyn Membership>,
     is_closed: Cell<bool>,
@@ -72,6 +75,7 @@ impl<E: Env> Shared<E> {
             identity: identity.clone(),
             tls: RefCell::new(Tls::new(&config.crypto, identity.parts())),
             pool: env.pool(config.receive_pool),
+            sent_bytes: Arc::default(),
             planted: Cell::new(None),
             is_closed: Cell::new(false),
             membership,

@@ -6,6 +6,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use admission::{Admission, Permit};
@@ -102,6 +104,12 @@ impl<E: Env> Endpoint<E> {
         config.assert_valid();
         let shared = Shared::new(env, identity, membership, config);
         Self { shared: Rc::new(shared), incoming: Rc::default() }
+    }
+
+    /// Returns the counter of the bytes that this endpoint has sent in frames, without those of TLS and TCP.
+    #[must_use]
+    pub fn sent_bytes(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.shared.sent_bytes)
     }
 
     /// Returns a client that connects to `peer` at any of `addresses`. Each client has its own connection.

@@ -142,8 +142,12 @@ impl<P: Platform> Engine<P> {
             budget,
         } = setup;
         let driver = Driver::new(env, mesh, device_reactor);
-        let counters =
-            Arc::new(StorageCounters { messages: driver.counters(), ..StorageCounters::default() });
+        let peer_sent_bytes = peers.endpoint().map(|endpoint| endpoint.sent_bytes()).unwrap_or_default();
+        let counters = Arc::new(StorageCounters {
+            messages: driver.counters(),
+            peer_sent_bytes,
+            ..StorageCounters::default()
+        });
         let pool = (mesh.local_id() == device_reactor).then(|| {
             let (pool, source) = (Pool::with_driver(Rc::clone(&driver), Uuid::nil()), inventory.clone());
             pool.set_inventory_source(move || source.known());
