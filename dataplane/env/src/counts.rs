@@ -57,9 +57,10 @@ impl VolumeCounter {
                 counts.reads += 1;
             }
             Operation::Write { data, .. }
+            | Operation::WriteBatch { data, .. }
             | Operation::CompareAndWrite { data, .. }
             | Operation::CompareAndWritePart { data, .. } => {
-                counts.writes += 1;
+                counts.writes += operation.commands();
                 counts.written_bytes += data.len() as u64;
             }
             Operation::Copy { .. } | Operation::CopyFrom { .. } => counts.writes += 1,

@@ -113,7 +113,7 @@ pub trait Disk: 'static {
         None
     }
 
-    /// Returns true if the disk is memory-backed, so that [`Self::read_now`] may succeed.
+    /// Returns true if the disk keeps its data in memory, so that [`Self::read_now`] is likely to succeed.
     fn is_memory(&self) -> bool {
         false
     }
@@ -146,6 +146,15 @@ pub trait Disk: 'static {
     fn write_vectored(&self, start: u64, pieces: Vec<Buf>, durability: Durability) -> VectoredWrite {
         let _ = (start, pieces, durability);
         Box::pin(ready(Err(DiskError::Unsupported)))
+    }
+
+    /// Writes consecutive parts of `data` to `ranges` with one operation, which is atomic and durable on completion. No
+    /// two ranges may overlap, and their lengths must add up to that of `data`.
+    ///
+    /// Returns `None` if the disk cannot do that for these ranges. The caller must then write each range separately.
+    fn write_scattered(&self, ranges: &[ByteRange], data: &Buf) -> Option<VectoredWrite> {
+        let _ = (ranges, data);
+        None
     }
 
     /// Makes every write that completed before this call durable.

@@ -5,6 +5,7 @@
 //! with no allocation per I/O.
 
 use std::future::Future;
+use std::sync::Arc;
 
 use crate::buf::{Buf, BufOwner};
 use crate::disk::{DiskError, Durability};
@@ -189,6 +190,17 @@ pub enum Operation {
         /// durable before completion or by the next flush
         durability: Durability,
     },
+    /// Execute several writes of one issuer, which pass every check, lock and log together, and have one result. Any
+    /// error but [`VolumeError::NotServed`] and [`VolumeError::WriteFault`] means that none of them has taken effect.
+    /// See [`Volume::prefers_batches`].
+    WriteBatch {
+        /// the range of each write: at most [`BATCH_WRITES_MAX`], of which no two overlap
+        ranges: Arc<[BlockRange]>,
+        /// the data of the writes, concatenated in the order of `ranges`
+        data: Buf,
+        /// durable before completion or by the next flush
+        durability: Durability,
+    },
     /// Make every write that completed before this durable.
     Flush,
     /// Make the range read as zeros.
@@ -287,6 +299,7 @@ impl Operation {
         matches!(
             self,
             Self::Write { .. }
+                | Self::WriteBatch { .. }
                 | Self::WriteZeroes { .. }
                 | Self::Unmap { .. }
                 | Self::CompareAndWrite { .. }
@@ -295,7 +308,16 @@ impl Operation {
                 | Self::CopyFrom { .. }
         )
     }
+
+    /// Returns the number of a host's commands for which the operation stands.
+    #[must_use]
+    pub fn commands(&self) -> u64 {
+        if let Self::WriteBatch { ranges, .. } = self { ranges.len() as u64 } else { 1 }
+    }
 }
+
+/// Maximum number of writes in one [`Operation::WriteBatch`].
+pub const BATCH_WRITES_MAX: usize = 16;
 
 /// Maximum number of extents in the result of one [`Operation::Allocation`].
 pub const EXTENTS_MAX: usize = 256;
@@ -422,6 +444,13 @@ pub trait Volume: Clone + 'static {
     fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
         let _ = (issuer, operation);
         None
+    }
+
+    /// Returns true if a target should combine the small writes that it receives together into an
+    /// [`Operation::WriteBatch`]. A volume that returns false may fail a batch with [`VolumeError::Unsupported`], unless
+    /// it has returned true before.
+    fn prefers_batches(&self) -> bool {
+        false
     }
 
     /// Fails the throttled, not yet started operations of the issuer's session and queue (or

@@ -159,6 +159,7 @@ fn changes(operation: &Operation, (stripes, index): (Stripes, usize), watched: &
         | Operation::WriteZeroes { range, .. }
         | Operation::CompareAndWrite { range, .. }
         | Operation::CompareAndWritePart { range, .. } => overlaps_watched(range),
+        Operation::WriteBatch { ranges, .. } => ranges.iter().any(overlaps_watched),
         Operation::Unmap { ranges } => ranges.iter().any(overlaps_watched),
         Operation::Copy { sources, to, .. } => {
             let sum = sources.iter().try_fold(0_u64, |sum, range| sum.checked_add(range.blocks()));

@@ -7,17 +7,15 @@
 //! probed.
 
 use std::cell::{Cell, RefCell};
-use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_env::sync::PooledDetacher;
-use ashlar_env::units::BlockRange;
 use ashlar_env::volume::{Issuer, Operation, Outcome};
 use ashlar_env::{Env, VolumeError};
 use ashlar_volume::OperationFuture;
 
 use crate::history::{History, Subject};
-use crate::order::{Evidence, Order, updated_range};
+use crate::order::{Evidence, Order, Updated, updated};
 use crate::{Hosts, Liveness, RETRY_TIMEOUT, confirm};
 
 /// The sessions that have written to a volume. It must outlive a reopening of the volume, as the sessions do.
@@ -51,15 +49,10 @@ struct Shared<E> {
 }
 
 /// A write that cannot start at once.
-#[derive(Clone, Copy)]
 pub struct Suspect {
-    range: BlockRange,
+    updated: Updated,
     /// The [`Hosts::session_ordinal`] of its session.
     began: u64,
-}
-
-fn blocks(range: BlockRange) -> Range<u64> {
-    range.first().0..range.end().0
 }
 
 impl<E> LateWriteFilter<E> {
@@ -89,17 +82,13 @@ impl<E: Env> LateWriteFilter<E> {
     #[inline]
     #[must_use]
     pub fn screen(&self, issuer: Issuer, operation: &Operation) -> Option<Suspect> {
-        let range = match operation {
-            Operation::Write { range, .. } => *range,
-            _ if operation.is_write() => updated_range(operation)?,
-            _ => return None,
-        };
+        let updated = operation.is_write().then(|| updated(operation))??;
         let Shared { unrivalled_session, history, hosts, .. } = &*self.0;
         if unrivalled_session.get() == Some(issuer.session) {
-            history.borrow_mut().extend_latest(blocks(range), hosts.sessions_begun());
+            history.borrow_mut().extend_latest(updated.bounds(), hosts.sessions_begun());
             return None;
         }
-        self.0.screen_by_history(issuer, range)
+        self.0.screen_by_history(issuer, updated)
     }
 
     /// Returns a future that calls `start` in the turn of a suspect write, or refuses the write.
@@ -119,39 +108,41 @@ impl<E: Env> LateWriteFilter<E> {
 }
 
 impl<E: Env> Shared<E> {
-    fn screen_by_history(&self, issuer: Issuer, range: BlockRange) -> Option<Suspect> {
+    fn screen_by_history(&self, issuer: Issuer, updated: Updated) -> Option<Suspect> {
         let began = self.hosts.session_ordinal(issuer.session)?;
-        let has_rival = self.may_be_late(issuer, 0..u64::MAX, began);
+        let has_rival = self.history.borrow().may_be_late(issuer, &Subject::Blocks(0..u64::MAX), began);
         // A write that is not late must still not overtake one that is being confirmed, whose retry it may be.
-        if (has_rival && self.may_be_late(issuer, blocks(range), began)) || !self.order.try_bypass(range) {
-            return Some(Suspect { range, began });
+        if (has_rival && self.may_be_late(issuer, &updated, began))
+            || !self.order.try_bypass(updated.ranges())
+        {
+            return Some(Suspect { updated, began });
         }
-        self.record(issuer, range, began);
+        self.record(issuer, &updated, began);
         self.unrivalled_session.set((!has_rival && self.order.is_empty()).then_some(issuer.session));
         None
     }
 
-    fn may_be_late(&self, issuer: Issuer, blocks: Range<u64>, began: u64) -> bool {
-        self.history.borrow().may_be_late(issuer, &Subject::Blocks(blocks), began)
+    fn may_be_late(&self, issuer: Issuer, updated: &Updated, began: u64) -> bool {
+        updated.subjects().any(|subject| self.history.borrow().may_be_late(issuer, &subject, began))
     }
 
-    fn record(&self, issuer: Issuer, range: BlockRange, began: u64) {
+    fn record(&self, issuer: Issuer, updated: &Updated, began: u64) {
         let now = self.hosts.sessions_begun();
-        self.history.borrow_mut().record(issuer, Subject::Blocks(blocks(range)), began, now);
+        self.history.borrow_mut().record(issuer, updated.bounding_subject(), began, now);
     }
 
     /// Runs a write in its turn, once the history or a confirmation shows that the write is not late.
     async fn run_in_order<F: OperationFuture>(
         &self,
         issuer: Issuer,
-        Suspect { range, began }: Suspect,
+        Suspect { updated, began }: Suspect,
         start: impl FnOnce() -> F,
     ) -> Result<Outcome, VolumeError> {
         let deadline = self.env.now().plus(RETRY_TIMEOUT);
-        let may_be_late = || self.may_be_late(issuer, blocks(range), began);
+        let may_be_late = || self.may_be_late(issuer, &updated, began);
         loop {
             self.unrivalled_session.set(None);
-            let mut place = self.order.enter_range((None, issuer.session), range);
+            let mut place = self.order.enter_ranges((None, issuer.session), updated.clone());
             if place.needs_confirmation() && may_be_late() {
                 match confirm(&self.env, &*self.hosts, issuer.session).await {
                     Some(Liveness::Proven) => place.confirm(Evidence::Proof),
@@ -165,7 +156,7 @@ impl<E: Env> Shared<E> {
             let _turn = place.turn().await;
             // One of the writes before this one may have been its retry.
             if is_confirmed || !may_be_late() {
-                self.record(issuer, range, began);
+                self.record(issuer, &updated, began);
                 return start().await;
             }
         }

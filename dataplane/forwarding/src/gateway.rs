@@ -21,7 +21,7 @@ use futures_lite::future::or;
 
 use crate::in_flight::{InFlight, Phase};
 use crate::limits::{Limits, OPERATION_BYTES_MIN, Occupied, Window};
-use crate::order::updated_range;
+use crate::order::updated;
 use crate::route::{Link, Route, Way};
 use crate::wire::{ITEMS_MAX, LIST_REPLY_BYTES_MAX, Reply, Request, Target, Verdict, decode, encode};
 use crate::{
@@ -353,10 +353,15 @@ impl<E, L> Drop for Execution<E, L> {
 fn is_idempotent(operation: &Operation) -> bool {
     use Operation as O;
     match operation {
-        O::Write { .. } | O::WriteZeroes { .. } | O::Unmap { .. } | O::CopyFrom { .. } => true,
+        O::Write { .. }
+        | O::WriteBatch { .. }
+        | O::WriteZeroes { .. }
+        | O::Unmap { .. }
+        | O::CopyFrom { .. } => true,
         // A copy onto its own source changes what a second one reads.
-        O::Copy { sources, .. } => updated_range(operation)
-            .is_none_or(|target| !sources.iter().any(|source| source.overlaps(target))),
+        O::Copy { sources, .. } => updated(operation).is_none_or(|targets| {
+            !targets.ranges().iter().any(|target| sources.iter().any(|source| source.overlaps(*target)))
+        }),
         O::ReserveNexus(action) => matches!(**action, NexusAction::ReserveUnit | NexusAction::ReleaseUnit),
         _ => false,
     }
@@ -389,7 +394,7 @@ impl<E: Env, L: Start> Execution<E, L> {
             Operation::Unmap { ranges } if ranges.len() > ITEMS_MAX => return Err(VolumeError::Invalid),
             _ => {}
         }
-        let is_update = updated_range(&operation).is_some();
+        let is_update = updated(&operation).is_some();
         let mut may_have_run = false;
         let result = loop {
             let attempt = match first.take() {
@@ -577,6 +582,7 @@ impl<E: Env, L: Start> Execution<E, L> {
             Operation::Read { range } | Operation::Write { range, .. } | Operation::Compare { range, .. } => {
                 self.bytes(range.blocks())
             }
+            Operation::WriteBatch { data, .. } => data.len(),
             Operation::CompareAndWrite { range, .. } => 2 * self.bytes(range.blocks()),
             _ => 0,
         };
@@ -678,7 +684,7 @@ impl<E: Env, L: Start> Execution<E, L> {
     /// Waits for as long as a superseded attempt is worth an answer, and returns `None`. In a planned change the owner
     /// answers every attempt, but the new epoch may arrive first, and an update that cannot be resent would fail.
     async fn answer_overdue<T>(&self, operation: &Operation) -> Option<T> {
-        if updated_range(operation).is_some() && !is_idempotent(operation) {
+        if updated(operation).is_some() && !is_idempotent(operation) {
             let env = &self.shared.env;
             let isolated = self.wait_until(|| self.shared.is_isolated.get());
             Box::pin(before(env, env.now().plus(LATE_ANSWER_TIMEOUT), isolated)).await;

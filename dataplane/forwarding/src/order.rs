@@ -11,6 +11,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
 
 use ashlar_env::reservation::{NexusAction, ReservationAction};
 use ashlar_env::sync::{LockGuard, LockMode, LockRange, RangeLock};
@@ -32,12 +34,55 @@ const RESERVATIONS: BlockRange = BlockRange::new(Lba(u64::MAX - 1), 1).unwrap();
 /// Identifies a session in the cluster.
 pub(crate) type SessionKey = (Origin, u64);
 
-/// Returns the range in which `operation` is ordered, or `None` if it is not an update, that is, if it changes
+/// The ranges in which an update is ordered.
+#[derive(Clone)]
+pub(crate) enum Updated {
+    Range(BlockRange),
+    /// The ranges of a batch. One range around them would overlap nearly every other batch of random writes.
+    Batch(Arc<[BlockRange]>),
+}
+
+impl Updated {
+    #[inline]
+    pub fn ranges(&self) -> &[BlockRange] {
+        match self {
+            Self::Range(range) => std::slice::from_ref(range),
+            Self::Batch(ranges) => ranges,
+        }
+    }
+
+    /// Returns the smallest range that contains all the ranges.
+    #[inline]
+    pub fn bounds(&self) -> Range<u64> {
+        let extend = |(first, end): (u64, u64), range: &BlockRange| {
+            (first.min(range.first().0), end.max(range.end().0))
+        };
+        let (first, end) = self.ranges().iter().fold((u64::MAX, 0), extend);
+        first..end
+    }
+
+    /// Returns what each range changes.
+    pub fn subjects(&self) -> impl Iterator<Item = Subject> {
+        self.ranges().iter().map(|range| match *range == RESERVATIONS {
+            true => Subject::Reservations,
+            false => Subject::Blocks(range.first().0..range.end().0),
+        })
+    }
+
+    /// Returns one subject that includes all of [`Self::subjects`].
+    pub fn bounding_subject(&self) -> Subject {
+        if self.ranges() == [RESERVATIONS] { Subject::Reservations } else { Subject::Blocks(self.bounds()) }
+    }
+}
+
+/// Returns the ranges in which `operation` is ordered, or `None` if it is not an update, that is, if it changes
 /// neither blocks nor reservations.
-pub(crate) fn updated_range(operation: &Operation) -> Option<BlockRange> {
+#[inline]
+pub(crate) fn updated(operation: &Operation) -> Option<Updated> {
     use Operation as O;
     let span = |first: u64, end: u64| BlockRange::new(Lba(first), end - first);
-    match operation {
+    let range = match operation {
+        O::WriteBatch { ranges, .. } => return Some(Updated::Batch(Arc::clone(ranges))),
         O::Write { range, .. }
         | O::WriteZeroes { range, .. }
         | O::CompareAndWrite { range, .. }
@@ -60,7 +105,8 @@ pub(crate) fn updated_range(operation: &Operation) -> Option<BlockRange> {
         | O::CheckAccess(_)
         | O::Barrier => None,
         O::Reserve(_) | O::ReserveNexus(_) => Some(RESERVATIONS),
-    }
+    };
+    range.map(Updated::Range)
 }
 
 /// Returns true for the updates that may run before their session is confirmed.
@@ -117,9 +163,10 @@ impl Session {
         self.rivals.push_back((position, range));
     }
 
-    /// Returns the evidence of the latest confirmation, unless a retry of an update to `range` may have arrived since.
-    fn evidence_for(&self, range: BlockRange) -> Option<Evidence> {
-        let has_rival = self.rivals.iter().any(|(_, rival)| rival.overlaps(range));
+    /// Returns the evidence of the latest confirmation, unless a retry of an update to `ranges` may have arrived since.
+    fn evidence_for(&self, ranges: &[BlockRange]) -> Option<Evidence> {
+        let has_rival =
+            self.rivals.iter().any(|(_, rival)| ranges.iter().any(|range| rival.overlaps(*range)));
         self.evidence.filter(|_| self.confirmed_at >= self.complete_from && !has_rival)
     }
 }
@@ -130,7 +177,7 @@ pub(crate) struct Place<'a> {
     lock: LockGuard<'a, ()>,
     key: SessionKey,
     position: u64,
-    range: BlockRange,
+    updated: Updated,
     /// `None` until the update is confirmed.
     evidence: Option<Evidence>,
 }
@@ -149,29 +196,31 @@ impl Order {
 
     /// Appends `operation` to the order. Returns `None` if it is not an update.
     pub fn enter(&self, key: SessionKey, operation: &Operation) -> Option<Place<'_>> {
-        let mut place = self.enter_range(key, updated_range(operation)?);
+        let mut place = self.enter_ranges(key, updated(operation)?);
         if is_exempt(operation) {
             place.evidence = Some(Evidence::Proof);
         }
         Some(place)
     }
 
-    /// Appends an update of `range` to the order.
-    pub fn enter_range(&self, key: SessionKey, range: BlockRange) -> Place<'_> {
-        let position = self.append(Some(key), range);
-        let evidence = self.record(key, position, range);
-        let lock = self.locks.request(range, LockMode::Exclusive, ());
-        Place { order: self, lock, key, position, range, evidence }
+    /// Appends an update of the ranges `updated` to the order.
+    pub fn enter_ranges(&self, key: SessionKey, updated: Updated) -> Place<'_> {
+        let ranges = updated.ranges();
+        let position = self.append(Some(key), ranges);
+        let evidence = self.record(key, position, ranges);
+        let lock = self.locks.request_all(ranges.iter().copied(), LockMode::Exclusive, ());
+        Place { order: self, lock, key, position, updated, evidence }
     }
 
-    /// Returns true if an update of `range` may run without a place, because no update that has one overlaps it. No earlier
-    /// confirmation covers `range` afterwards.
-    pub fn try_bypass(&self, range: BlockRange) -> bool {
-        let lock =
-            LockRange { volume: 0, first: range.first().0, end: range.end().0, mode: LockMode::Exclusive };
-        let is_free = self.locks.is_available(lock);
+    /// Returns true if an update of `ranges` may run without a place, because no update that has one overlaps it. No
+    /// earlier confirmation covers `ranges` afterwards.
+    pub fn try_bypass(&self, ranges: &[BlockRange]) -> bool {
+        let is_free = ranges.iter().all(|range| {
+            let (first, end) = (range.first().0, range.end().0);
+            self.locks.is_available(LockRange { volume: 0, first, end, mode: LockMode::Exclusive })
+        });
         if is_free {
-            self.append(None, range);
+            self.append(None, ranges);
         }
         is_free
     }
@@ -182,12 +231,12 @@ impl Order {
     }
 
     /// Makes an update a rival of all sessions but `own`. Returns the position of the update.
-    fn append(&self, own: Option<SessionKey>, range: BlockRange) -> u64 {
+    fn append(&self, own: Option<SessionKey>, ranges: &[BlockRange]) -> u64 {
         let position = self.position.get() + 1;
         self.position.set(position);
         self.sessions.borrow_mut().retain_mut(|other| {
             if Some(other.key) != own {
-                other.add_rival(position, range);
+                ranges.iter().for_each(|range| other.add_rival(position, *range));
             }
             // No confirmation of its past updates can cover a later one any more.
             other.used_at >= other.complete_from
@@ -196,11 +245,11 @@ impl Order {
     }
 
     /// Records an update in its own session. Returns the evidence of an earlier confirmation that covers it.
-    fn record(&self, key: SessionKey, position: u64, range: BlockRange) -> Option<Evidence> {
+    fn record(&self, key: SessionKey, position: u64, ranges: &[BlockRange]) -> Option<Evidence> {
         let mut sessions = self.sessions.borrow_mut();
         if let Some(session) = sessions.iter_mut().find(|session| session.key == key) {
             session.used_at = position;
-            return session.evidence_for(range);
+            return session.evidence_for(ranges);
         }
         let rivals = VecDeque::new();
         sessions.push(Session {
@@ -264,17 +313,15 @@ impl<'a> Place<'a> {
     /// Waits for all earlier overlapping updates. The update may run while the guard exists. Returns `None` if the
     /// update has no proof, and its host may have replaced it in another session.
     pub async fn reached(self, clock: &impl Clock, issuer: Issuer) -> Option<LockGuard<'a, ()>> {
-        let Self { order, lock, key, range, evidence, .. } = self;
+        let Self { order, lock, key, updated, evidence, .. } = self;
         let evidence = evidence.expect("an unconfirmed update never runs");
         let guard = lock.granted().await;
-        let subject = match range == RESERVATIONS {
-            true => Subject::Reservations,
-            false => Subject::Blocks(range.first().0..range.end().0),
-        };
         let mut history = order.history.borrow_mut();
         let earliest_start = match evidence {
             Evidence::Proof => Instant::default(),
-            Evidence::EarliestStart(start) if history.may_be_late(issuer, &subject, start) => {
+            Evidence::EarliestStart(start)
+                if updated.subjects().any(|subject| history.may_be_late(issuer, &subject, start)) =>
+            {
                 // The next update asks again, because the host may have begun to answer probes.
                 order.sessions.borrow_mut().retain(|session| session.key != key);
                 return None;
@@ -282,7 +329,7 @@ impl<'a> Place<'a> {
             Evidence::EarliestStart(start) => start,
         };
         // After a pause, the cached time could precede the moment at which the host sent the update.
-        history.record(issuer, subject, earliest_start, clock.now_uncached());
+        history.record(issuer, updated.bounding_subject(), earliest_start, clock.now_uncached());
         Some(guard)
     }
 }
@@ -311,6 +358,26 @@ mod tests {
         slow.confirm(Evidence::Proof);
         assert!(!enter(1, 1).needs_confirmation());
         assert!(enter(1, 2).needs_confirmation());
+    }
+
+    fn enter_batch<'a>(order: &'a Order, session: u64, lbas: &[u64]) -> Place<'a> {
+        let ranges = lbas.iter().map(|lba| BlockRange::new(Lba(*lba), 1).unwrap()).collect();
+        order.enter_ranges((None, session), Updated::Batch(ranges))
+    }
+
+    #[test]
+    fn a_batch_is_ordered_in_each_of_its_ranges_and_not_between_them() {
+        let order = Order::new(Instant(0));
+        enter(&order, 1, 0).confirm(Evidence::Proof);
+        let rival = enter_batch(&order, 2, &[9, 3]);
+        let interleaved = enter_batch(&order, 1, &[2, 5, 10]);
+        assert!(interleaved.lock.is_granted() && !interleaved.needs_confirmation());
+        for lbas in [[20, 3], [9, 20]] {
+            let overlapping = enter_batch(&order, 1, &lbas);
+            assert!(!overlapping.lock.is_granted() && overlapping.needs_confirmation());
+            assert!(!order.try_bypass(overlapping.updated.ranges()));
+        }
+        drop(rival);
     }
 
     #[test]

@@ -113,17 +113,17 @@ impl<V> Served<V> {
         self.is_striped && matches!(operation, Operation::CompareAndWrite { .. })
     }
 
-    /// Counts one operation. Allocates only for more sources than the volume has ever had.
-    fn count(&self, source: Source) {
+    /// Counts `commands` of `source`. Allocates only for more sources than the volume has ever had.
+    fn count(&self, source: Source, commands: u64) {
         let mut traffic = self.traffic.borrow_mut();
         let is_full = traffic.len() >= COUNTED_SOURCES_MAX;
         match traffic.iter_mut().find(|(other, _)| *other == source) {
-            Some((_, count)) => *count += 1,
+            Some((_, count)) => *count += commands,
             None if is_full && source != Source::OTHER => {
                 drop(traffic);
-                self.count(Source::OTHER);
+                self.count(Source::OTHER, commands);
             }
-            None => traffic.push((source, 1)),
+            None => traffic.push((source, commands)),
         }
     }
 }
@@ -548,8 +548,11 @@ impl<E: Env, V: Volume> Shared<E, V> {
         if served.is_withdrawn.get() {
             return Err(Refusal::Rejected);
         }
-        if matches!(operation, Operation::Read { .. } | Operation::Write { .. }) {
-            served.count(Source::new(origin.map(|(node, _)| node), issuer));
+        if matches!(
+            operation,
+            Operation::Read { .. } | Operation::Write { .. } | Operation::WriteBatch { .. }
+        ) {
+            served.count(Source::new(origin.map(|(node, _)| node), issuer), operation.commands());
         }
         let reserves_unit =
             matches!(&operation, Operation::ReserveNexus(action) if **action == NexusAction::ReserveUnit);

@@ -2,7 +2,8 @@
 //!
 //! A message is the little-endian encoding of its fields, in order. An enum starts with a one-byte tag, and a
 //! list with a 32-bit count. The encoding travels in the frame's arguments if it fits, and otherwise as the
-//! payload. Messages with block data always fit: they encode only its length, and the data is the payload.
+//! payload. Messages with block data always fit: they encode only its length, and the data is the payload. The
+//! ranges of a batch of writes follow its data in the payload.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use ashlar_env::reservation::{
 };
 use ashlar_env::stripes::PartKey;
 use ashlar_env::units::{BlockRange, Lba, VolumeId};
-use ashlar_env::volume::{Extent, InitiatorKey, Issuer, Operation, Outcome, Rank};
+use ashlar_env::volume::{BATCH_WRITES_MAX, Extent, InitiatorKey, Issuer, Operation, Outcome, Rank};
 use ashlar_env::{Buf, BufMut, VolumeError};
 use ashlar_peer::{ARGS_BYTES_MAX, Message};
 use smallvec::SmallVec;
@@ -274,6 +275,21 @@ impl Wire for BlockRange {
     }
 }
 
+/// The ranges of a batch do not fit the arguments, so their encoding travels like block data.
+impl Wire for Arc<[BlockRange]> {
+    fn put(&self, out: &mut Encoded) {
+        let mut list = Encoded::default();
+        list.args.reserve(size_of::<u32>() + size_of_val::<[BlockRange]>(self));
+        put_list(self, &mut list);
+        Buf::from_heap(list.args[..].into()).put(out);
+    }
+
+    fn get(input: &mut Reader<'_>) -> Option<Self> {
+        let ranges: Vec<BlockRange> = decode_parts(&Buf::get(input)?, &[])?;
+        (1..=BATCH_WRITES_MAX).contains(&ranges.len()).then(|| ranges.into())
+    }
+}
+
 impl Wire for Arc<Nexus> {
     fn put(&self, out: &mut Encoded) {
         put_list(self.initiator().as_bytes(), out);
@@ -410,6 +426,7 @@ wire_enums! {
         14 ReserveNexus(action),
         15 CheckAccess(access),
         16 Barrier,
+        17 WriteBatch { data, ranges, durability },
         except CompareAndWritePart
     }
     ReservationAction {
@@ -513,8 +530,11 @@ mod tests {
         };
         let extents = Outcome::Extents([Extent { range, allocated: true }].into());
         let notice = Notice { volume: VOLUME, host: HostId([1; 16]), kind: NoticeKind::ReservationReleased };
+        let ranges = [BlockRange::new(Lba(7), 1).unwrap(), BlockRange::new(Lba(3), 7).unwrap()].into();
+        let batch = Operation::WriteBatch { ranges, data: Buf::zeroes(4096), durability: Durability::Fua };
         let inputs = [
             ("compare_and_write", input(&swap(512))),
+            ("batch", input(&execute(batch))),
             ("copy_from", input(&execute(Operation::CopyFrom { volume: VOLUME, source: range, to: Lba(8) }))),
             ("unmap", input(&execute(Operation::Unmap { ranges: [range; 5].into() }))),
             ("move", input(&execute(Operation::ReserveNexus(Box::new(action))))),

@@ -3,7 +3,7 @@
 use ashlar_env::VolumeError;
 use ashlar_env::buf::MAX_BYTES;
 use ashlar_env::units::{BlockRange, Lba};
-use ashlar_env::volume::{Operation, VolumeInfo};
+use ashlar_env::volume::{BATCH_WRITES_MAX, Operation, VolumeInfo};
 
 use crate::reservation::Access;
 
@@ -21,6 +21,7 @@ pub fn access(operation: &Operation) -> Option<Access> {
         O::Read { .. } | O::Compare { .. } | O::Verify { .. } | O::Allocation { .. } => Some(Access::Read),
         // Write access implies read access, so one check covers operations that do both.
         O::Write { .. }
+        | O::WriteBatch { .. }
         | O::Flush
         | O::WriteZeroes { .. }
         | O::Unmap { .. }
@@ -37,13 +38,17 @@ pub fn access(operation: &Operation) -> Option<Access> {
 ///
 /// # Errors
 /// [`VolumeError::Invalid`] for an empty or too long range, data of another length than their range, and a
-/// copy that is beyond the limits or overlaps itself; [`VolumeError::OutOfRange`]; [`VolumeError::ReadOnly`].
+/// copy or a batch that is beyond the limits or overlaps itself; [`VolumeError::OutOfRange`]; [`VolumeError::ReadOnly`].
 pub fn check(info: &VolumeInfo, operation: &Operation) -> Result<(), VolumeError> {
     use Operation as O;
     match operation {
         O::Read { range } => check_transfer(info, *range, &[]),
         O::Write { range, data, .. } => {
             check_transfer(info, *range, &[data.len()])?;
+            check_writable(info)
+        }
+        O::WriteBatch { ranges, data, .. } => {
+            check_batch(info, ranges, data.len())?;
             check_writable(info)
         }
         O::Compare { range, expected } => check_transfer(info, *range, &[expected.len()]),
@@ -93,6 +98,22 @@ fn check_transfer(info: &VolumeInfo, range: BlockRange, lengths: &[usize]) -> Re
     let bytes = range.blocks() << info.block_size.shift();
     let fits = bytes <= MAX_BYTES as u64 && lengths.iter().all(|&len| len as u64 == bytes);
     if fits { Ok(()) } else { Err(VolumeError::Invalid) }
+}
+
+fn check_batch(info: &VolumeInfo, ranges: &[BlockRange], data_bytes: usize) -> Result<(), VolumeError> {
+    if ranges.is_empty() || ranges.len() > BATCH_WRITES_MAX || data_bytes > MAX_BYTES {
+        return Err(VolumeError::Invalid);
+    }
+    let mut bytes = 0_u64;
+    for (nth, range) in ranges.iter().enumerate() {
+        within(info, *range)?;
+        if ranges[..nth].iter().any(|earlier| earlier.overlaps(*range)) {
+            return Err(VolumeError::Invalid);
+        }
+        // Disjoint ranges are no larger than the volume, whose size in bytes fits in 64 bits.
+        bytes += range.blocks() << info.block_size.shift();
+    }
+    if bytes == data_bytes as u64 { Ok(()) } else { Err(VolumeError::Invalid) }
 }
 
 fn check_writable(info: &VolumeInfo) -> Result<(), VolumeError> {
@@ -150,6 +171,14 @@ mod tests {
         Operation::Write { range, data: Buf::zeroes(len), durability: Durability::Cached }
     }
 
+    fn batch(ranges: &[BlockRange], len: usize) -> Operation {
+        Operation::WriteBatch {
+            ranges: ranges.into(),
+            data: Buf::zeroes(len),
+            durability: Durability::Cached,
+        }
+    }
+
     fn copy(sources: &[BlockRange], to: u64) -> Operation {
         Operation::Copy { sources: sources.into(), to: Lba(to), durability: Durability::Cached }
     }
@@ -157,7 +186,15 @@ mod tests {
     #[test]
     fn invalid_operations_get_the_right_error() {
         let end = 1 << 20;
+        let too_many: Vec<_> = (0..=BATCH_WRITES_MAX as u64).map(|first| range(first, 1)).collect();
         let cases = [
+            (batch(&[range(9, 1), range(7, 2)], 1536), Ok(())),
+            (batch(&[range(9, 1), range(7, 2)], 1024), Err(VolumeError::Invalid)),
+            (batch(&[range(8, 1), range(7, 2)], 1536), Err(VolumeError::Invalid)),
+            (batch(&[range(9, 1), range(7, 0)], 512), Err(VolumeError::Invalid)),
+            (batch(&[range(9, 1), range(end, 1)], 1024), Err(VolumeError::OutOfRange)),
+            (batch(&[], 0), Err(VolumeError::Invalid)),
+            (batch(&too_many, too_many.len() * 512), Err(VolumeError::Invalid)),
             (write(range(0, 2), 1024), Ok(())),
             (write(range(end - 2, 2), 1024), Ok(())),
             (write(range(end - 1, 2), 1024), Err(VolumeError::OutOfRange)),

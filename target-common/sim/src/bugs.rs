@@ -151,6 +151,11 @@ impl<V: Volume> Volume for BuggyVolume<V> {
         ended
     }
 
+    /// The bugs are planted in single writes.
+    fn prefers_batches(&self) -> bool {
+        self.bug.is_none() && self.inner.prefers_batches()
+    }
+
     fn abort_queued(&self, issuer: Issuer) {
         self.inner.abort_queued(issuer);
     }

@@ -98,6 +98,10 @@ impl Volume for Exported {
         Throttled::Running(self.volume.start(issuer, operation))
     }
 
+    fn prefers_batches(&self) -> bool {
+        !self.admission.throttle().is_enabled()
+    }
+
     fn abort_queued(&self, issuer: Issuer) {
         self.admission.abort_queued(issuer);
     }

@@ -129,7 +129,7 @@ impl Memory {
             O::Copy { .. } | O::CopyFrom { .. } | O::Reserve(_) | O::ReserveNexus(_) => {
                 return Err(VolumeError::Unsupported);
             }
-            O::CompareAndWritePart { .. } | O::Barrier | O::Usage => {
+            O::WriteBatch { .. } | O::CompareAndWritePart { .. } | O::Barrier | O::Usage => {
                 panic!("no SCSI command issues this operation")
             }
         }

@@ -103,6 +103,7 @@ fn check(operation: &Operation, volume: &VolumeInfo, transfer: Transfer) {
         | Operation::Allocation { .. }
         | Operation::Usage
         | Operation::CopyFrom { .. }
+        | Operation::WriteBatch { .. }
         | Operation::CompareAndWritePart { .. }
         | Operation::Barrier => {
             panic!("no NVMe command issues this operation")

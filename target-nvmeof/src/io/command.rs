@@ -84,7 +84,7 @@ pub fn transfer(sqe: &Sqe, volume: &VolumeInfo, max_transfer_bytes: u32) -> Resu
 /// # Errors
 /// The status to complete the command with.
 pub fn operation(sqe: &Sqe, volume: &VolumeInfo, data: Option<Buf>) -> Result<Operation, Status> {
-    let durability = if sqe.cdw12.get() & FUA != 0 { Durability::Fua } else { Durability::Cached };
+    let durability = durability(sqe);
     let data = data.ok_or(Status::INTERNAL_ERROR);
     Ok(match sqe.opcode {
         io::FLUSH => Operation::Flush,
@@ -106,8 +106,17 @@ pub fn operation(sqe: &Sqe, volume: &VolumeInfo, data: Option<Buf>) -> Result<Op
     })
 }
 
+/// Returns the durability that a modifying command asks for.
+#[must_use]
+pub fn durability(sqe: &Sqe) -> Durability {
+    if sqe.cdw12.get() & FUA != 0 { Durability::Fua } else { Durability::Cached }
+}
+
 /// Parses SLBA (dwords 10 and 11) and NLB (dword 12, bits 15:0, 0's based) into a range within the namespace.
-fn range(sqe: &Sqe, volume: &VolumeInfo) -> Result<BlockRange, Status> {
+///
+/// # Errors
+/// The status to complete the command with.
+pub fn range(sqe: &Sqe, volume: &VolumeInfo) -> Result<BlockRange, Status> {
     if sqe.cdw12.get() & PRINFO != 0 && sqe.opcode != io::WRITE_ZEROES {
         return Err(Status::INVALID_FIELD);
     }

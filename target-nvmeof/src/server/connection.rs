@@ -139,6 +139,11 @@ where
             }
             self.control_event(event, now);
         }
+        if let Stage::Io(_, queue) = &mut self.stage {
+            let link =
+                &mut ConnectionContext { transport: &mut self.transport, slots: &mut self.slots, cx, now };
+            queue.start_batch(link, &self.execute);
+        }
     }
 
     fn poll_completions(&mut self, cx: &mut Context<'_>, now: Instant, slice: &mut TimeSlice) {

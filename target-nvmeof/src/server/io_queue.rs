@@ -21,6 +21,7 @@ use ashlar_env::volume::{
     InitiatorKey, Issuer, Operation, Outcome, Volume, VolumeError, VolumeInfo, WritePause,
 };
 
+use super::batch::{Batch, Members, SmallWrite};
 use super::exports::Namespaces;
 use super::split::QueueLiveness;
 use super::stats::IoCounts;
@@ -47,6 +48,8 @@ pub(super) struct IoQueue<V> {
     addressed: Vec<Option<VolumeId>>,
     max_transfer_bytes: u32,
     fused: Fused,
+    /// `None` outside of a call that processes the transport's events, which ends with [`Self::start_batch`].
+    batch: Option<Batch>,
     /// Commands to fail with the given status once their data has been received.
     pending_failures: Vec<(Slot, Status)>,
     /// Reads deferred until their data fits within the send limit, oldest first.
@@ -65,6 +68,7 @@ pub(super) struct IoQueue<V> {
 enum InFlight {
     Single(Slot),
     Pair(Slot, Slot),
+    Batch(Members),
 }
 
 /// A started operation: either already complete or in flight.
@@ -79,10 +83,10 @@ pub(super) fn read_bytes(sqe: &Sqe) -> usize {
 }
 
 /// Returns the transfer length in bytes of an in-flight Read, or 0 for any other operation.
-fn in_flight_read_bytes(owner: InFlight, transport: &impl QueueTransport) -> usize {
-    match owner {
+fn in_flight_read_bytes(owner: &InFlight, transport: &impl QueueTransport) -> usize {
+    match *owner {
         InFlight::Single(slot) => read_bytes(transport.sqe(slot)),
-        InFlight::Pair(..) => 0,
+        InFlight::Pair(..) | InFlight::Batch(_) => 0,
     }
 }
 
@@ -108,6 +112,7 @@ impl<V: Volume> IoQueue<V> {
             addressed: vec![None; entries],
             max_transfer_bytes,
             fused: Fused::default(),
+            batch: None,
             pending_failures: Vec::new(),
             deferred: VecDeque::with_capacity(entries),
             reading_bytes: 0,
@@ -183,6 +188,17 @@ impl<V: Volume> IoQueue<V> {
         }
         let info = self.namespaces.with(sqe.nsid.get(), |export| export.info());
         self.addressed[usize::from(slot.0)] = info.as_ref().ok().map(|info| info.id);
+        if let Ok(info) = &info
+            && let Some(write) = SmallWrite::parse(&sqe, info)
+            && !info.read_only
+            && !self.fused.contains(slot)
+            && self.add_to_batch(slot, write, link, execute)
+        {
+            return;
+        }
+        if self.batch.as_ref().is_some_and(|batch| !batch.is_independent_of(&sqe)) {
+            self.start_batch(link, execute);
+        }
         let direction = info.and_then(|info| {
             let direction = transfer(&sqe, &info, self.max_transfer_bytes)?;
             let is_protected =
@@ -202,6 +218,50 @@ impl<V: Volume> IoQueue<V> {
             Admission::Ready(data) => self.start_command(slot, data, link, execute),
             Admission::Waiting => {}
             Admission::Rejected(status) => self.fail(slot, status, link),
+        }
+    }
+
+    /// Adds the write that has just arrived in `slot` to the open batch, or else to a new one. Returns false if the write
+    /// must run alone.
+    fn add_to_batch<F: Future<Output = OperationResult>>(
+        &mut self,
+        slot: Slot,
+        write: SmallWrite,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+        execute: &impl Fn(&V, Issuer, Operation) -> F,
+    ) -> bool {
+        if self.batch.as_mut().is_some_and(|batch| batch.try_add(slot, write, link.transport)) {
+            return true;
+        }
+        self.start_batch(link, execute);
+        if self.namespaces.with(write.nsid, |export| export.volume.prefers_batches()) == Ok(true) {
+            self.batch = Batch::open(slot, write, link.transport);
+        }
+        self.batch.is_some()
+    }
+
+    /// Starts the writes that have arrived since the last call, and have been put into a batch.
+    pub fn start_batch<F: Future<Output = OperationResult>>(
+        &mut self,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+        execute: &impl Fn(&V, Issuer, Operation) -> F,
+    ) {
+        let Some(batch) = self.batch.take() else { return };
+        // Another reactor may have ended the controller meanwhile, and then none of its commands may take effect.
+        if self.connected.has_ended() {
+            return;
+        }
+        let nsid = batch.nsid;
+        let (members, operation) = batch.into_operation();
+        let operation = self.force_fua_if_uncached(operation);
+        // The namespace is still the same, because this task has not yielded since the writes arrived.
+        let started = self.namespaces.with(nsid, |export| {
+            export.counter.record_start(&operation);
+            link.slots.insert_with(|| execute(&export.volume, self.issuer, operation))
+        });
+        match started {
+            Ok(id) => self.start(InFlight::Batch(members), id, link),
+            Err(status) => members.slots().iter().for_each(|slot| self.complete(*slot, status, link)),
         }
     }
 
@@ -308,6 +368,7 @@ impl<V: Volume> IoQueue<V> {
     /// Forces FUA if no volatile write cache was reported to the host, because such a host never flushes.
     fn force_fua_if_uncached(&self, mut operation: Operation) -> Operation {
         if let Operation::Write { durability, .. }
+        | Operation::WriteBatch { durability, .. }
         | Operation::WriteZeroes { durability, .. }
         | Operation::CompareAndWrite { durability, .. }
         | Operation::Copy { durability, .. } = &mut operation
@@ -355,7 +416,7 @@ impl<V: Volume> IoQueue<V> {
         link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
     ) {
         self.in_flight[id.index()] = (owner, link.now);
-        self.reading_bytes += in_flight_read_bytes(owner, link.transport);
+        self.reading_bytes += in_flight_read_bytes(&owner, link.transport);
         if let Poll::Ready(result) = link.slots.poll_one(id, link.cx) {
             self.operation_completed(id, result, link);
         }
@@ -386,13 +447,16 @@ impl<V: Volume> IoQueue<V> {
             &mut self.in_flight[id.index()],
             (InFlight::Single(Slot(0)), Instant::FAR_FUTURE),
         );
-        self.reading_bytes -= in_flight_read_bytes(owner, link.transport);
+        self.reading_bytes -= in_flight_read_bytes(&owner, link.transport);
         // The queue is closing. Without a completion the host retries; a status would report a failure.
         if self.liveness.has_ended() && matches!(result, Err(VolumeError::Aborted | VolumeError::NotServed)) {
             return;
         }
         match owner {
             InFlight::Single(slot) => self.finish(slot, result, link.now.since(started_at), link),
+            InFlight::Batch(members) => {
+                self.finish_batch(members.slots(), &result, link.now.since(started_at), link)
+            }
             InFlight::Pair(first, second) => match result {
                 Ok(_) => {
                     self.complete(first, Status::SUCCESS, link);
@@ -409,6 +473,30 @@ impl<V: Volume> IoQueue<V> {
                 }
             },
         }
+    }
+
+    /// Completes the writes in `slots`, which have been executed as one operation.
+    fn finish_batch<F>(
+        &mut self,
+        slots: &[Slot],
+        result: &OperationResult,
+        latency: Duration,
+        link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+    ) {
+        let status = match result {
+            Ok(_) => {
+                let nsid = link.transport.sqe(slots[0]).nsid.get();
+                let _ = self.namespaces.with(nsid, |export| {
+                    slots.iter().for_each(|_| export.counter.record_write(latency));
+                });
+                Status::SUCCESS
+            }
+            // The volume has shrunk since the writes arrived, but perhaps not below all of them. The host repeats them
+            // after a path error, and each is then checked against the new size.
+            Err(VolumeError::OutOfRange) if slots.len() > 1 => status(&VolumeError::NotServed),
+            Err(error) => status(error),
+        };
+        slots.iter().for_each(|slot| self.complete(*slot, status, link));
     }
 
     fn finish<F>(

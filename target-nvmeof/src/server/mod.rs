@@ -6,6 +6,7 @@
 //! reach it by messages. Each connection is one task that owns its socket or queue pair, its
 //! [transport](crate::transport::QueueTransport) and its in-flight operations.
 
+mod batch;
 mod connection;
 pub mod exports;
 mod io_queue;

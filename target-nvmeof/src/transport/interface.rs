@@ -1,8 +1,8 @@
 //! The interface between a transport and the execution of commands.
 
-use ashlar_env::Buf;
 use ashlar_env::clock::Instant;
 use ashlar_env::share::ProjectNumber;
+use ashlar_env::{Buf, BufMut};
 
 use super::{Admission, Event, Slot, Transfer, Transport};
 use crate::view::Fabric;
@@ -25,6 +25,21 @@ pub trait QueueTransport {
 
     /// Validates the SGL of the command of the latest [`Event::Command`], and starts its data transfer.
     fn admit(&mut self, slot: Slot, transfer: Transfer, now: Instant) -> Admission;
+
+    /// Returns a buffer of at most `bytes_max` for the in-capsule data of the command of the latest [`Event::Command`] and
+    /// of the commands that have been received behind it. Returns `None` if no further data has been received, or if no
+    /// buffer is free.
+    fn batch_buffer(&self, bytes_max: usize) -> Option<BufMut> {
+        let _ = bytes_max;
+        None
+    }
+
+    /// Admits the command of the latest [`Event::Command`] and copies its data to `out`, if its capsule holds exactly that
+    /// much valid data. Otherwise changes nothing and returns false, and the caller must call [`Self::admit`].
+    fn admit_into(&mut self, slot: Slot, out: &mut [u8]) -> bool {
+        let _ = (slot, out);
+        false
+    }
 
     /// Lets the host abandon the executing command in `slot` by reusing its identifier.
     fn park(&mut self, slot: Slot);
@@ -83,6 +98,16 @@ impl QueueTransport for Transport {
     #[inline]
     fn admit(&mut self, slot: Slot, transfer: Transfer, now: Instant) -> Admission {
         Self::admit(self, slot, transfer, now)
+    }
+
+    #[inline]
+    fn batch_buffer(&self, bytes_max: usize) -> Option<BufMut> {
+        Self::batch_buffer(self, bytes_max)
+    }
+
+    #[inline]
+    fn admit_into(&mut self, slot: Slot, out: &mut [u8]) -> bool {
+        Self::admit_into(self, slot, out)
     }
 
     fn park(&mut self, slot: Slot) {

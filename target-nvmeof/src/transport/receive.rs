@@ -4,6 +4,7 @@
 use std::io::IoSliceMut;
 
 use ashlar_codec::{crc32c, crc32c_append};
+use ashlar_env::buf::ALIGN_BYTES;
 use ashlar_env::clock::Instant;
 use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::{Buf, BufMut};
@@ -11,7 +12,7 @@ use zerocopy::{FromBytes, little_endian::U16, little_endian::U32};
 
 use super::commands::{InsertError, State};
 use super::send::Reply;
-use super::{Admission, Closed, Event, LARGE_BYTES, Phase, Slot, Transport};
+use super::{Admission, Closed, Event, LARGE_BYTES, Phase, Slot, Transfer, Transport};
 use crate::limits::{IN_CAPSULE_BYTES, MAX_H2C_DATA_BYTES};
 use crate::wire::pdu::{CapsuleCmd, DataPdu, FatalError, Header, IcReq, IcResp, flags, kind};
 use crate::wire::{Cqe, Status};
@@ -252,6 +253,34 @@ impl Transport {
             return Admission::Waiting;
         };
         Admission::Ready(Some(self.copy_in_capsule_data(buf)))
+    }
+
+    /// See [`super::QueueTransport::batch_buffer`].
+    #[must_use]
+    pub fn batch_buffer(&self, bytes_max: usize) -> Option<BufMut> {
+        let Receive::Capsule { len, plen, .. } = self.receive else { return None };
+        let following_bytes = self.staging.len() - plen;
+        // The headers of the following capsules are no data. Leaving them out often saves a size class.
+        let data_bytes = (len + following_bytes) / ALIGN_BYTES * ALIGN_BYTES;
+        (len > 0 && data_bytes > len).then(|| self.buffers.try_alloc(data_bytes.min(bytes_max)))?
+    }
+
+    /// See [`super::QueueTransport::admit_into`].
+    pub fn admit_into(&mut self, slot: Slot, out: &mut [u8]) -> bool {
+        let entry = self.commands.get(slot);
+        let (State::Arrived { in_capsule_bytes, digest_ok: true }, Receive::Capsule { at, len, .. }) =
+            (&entry.state, self.receive)
+        else {
+            return false;
+        };
+        if len != out.len()
+            || self.check_sgl(&entry.sqe, *in_capsule_bytes, Transfer::FromHost(len as u32)).is_err()
+        {
+            return false;
+        }
+        memcpy::copy(CopyPath::NvmeReceive, out, &self.staging.staged()[at..at + len]);
+        self.commands.get_mut(slot).state = State::Executing;
+        true
     }
 
     pub(super) fn copy_in_capsule_data(&mut self, mut buf: BufMut) -> Buf {

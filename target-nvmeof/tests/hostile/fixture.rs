@@ -63,6 +63,8 @@ type TestServer = Server<SimEnv, TestVolume, MeshMessage, SimMesh<MeshMessage>>;
 pub struct TestVolume {
     admission: Admission<SimEnv>,
     volume: BlockVolume<SimEnv, SimDisk, Store>,
+    /// The number of writes in each batch so far.
+    batches: Rc<RefCell<Vec<u64>>>,
 }
 
 impl Volume for TestVolume {
@@ -75,6 +77,9 @@ impl Volume for TestVolume {
         issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = OperationResult> + 'static {
+        if matches!(operation, Operation::WriteBatch { .. }) {
+            self.batches.borrow_mut().push(operation.commands());
+        }
         if let Some(delay) = self.admission.enter(issuer, &operation, || self.info().block_size) {
             let volume = self.volume.clone();
             return delay.then(move || volume.start(issuer, operation));
@@ -84,6 +89,10 @@ impl Volume for TestVolume {
 
     fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
         if self.admission.throttle().is_enabled() { None } else { self.volume.try_execute(issuer, operation) }
+    }
+
+    fn prefers_batches(&self) -> bool {
+        !self.admission.throttle().is_enabled()
     }
 
     fn abort_queued(&self, issuer: Issuer) {
@@ -277,7 +286,7 @@ fn open(sim: &Sim, fixture: &Fixture) -> Vec<TestVolume> {
             let disk = here.open_disk(*disk);
             let volume = BlockVolume::new(here.clone(), disk, settings, fixture.store.clone());
             let admission = Admission::new(volume_of(nsid), fixture.throttle.clone());
-            TestVolume { admission, volume: volume.expect("a valid disk") }
+            TestVolume { admission, volume: volume.expect("a valid disk"), batches: Rc::default() }
         })
         .collect()
 }
@@ -557,6 +566,11 @@ impl Fixture {
     /// Returns the last persisted reservation state of a namespace's volume.
     pub fn stored(&self, nsid: u32) -> Option<ReservationRecord> {
         self.store.records.borrow().get(&volume_of(nsid)).cloned()
+    }
+
+    /// Returns the number of writes in each batch that the first volume has received since the last call.
+    pub fn take_batches(&self) -> Vec<u64> {
+        self.volumes[0].batches.take()
     }
 
     /// Returns the disk contents of both volumes in the range that cases use.

@@ -8,6 +8,7 @@
 //! connections, controllers, tasks and buffers must be back at their baseline.
 
 mod authentication;
+mod batches;
 mod commands;
 mod disconnects;
 mod exhaustion;
@@ -135,6 +136,11 @@ fn floods() {
 #[test]
 fn fused_commands() {
     fixture::run(10, scenarios::fused);
+}
+
+#[test]
+fn writes_that_arrive_together() {
+    fixture::run(70, batches::batches);
 }
 
 #[test]

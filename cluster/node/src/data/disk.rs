@@ -8,7 +8,7 @@ use ashlar_engine::lane::VolumeDisk;
 use ashlar_engine::lane_set::UnwrittenDisk;
 use ashlar_engine::remote::AnyStore;
 use ashlar_env::buf::{Buf, BufMut};
-use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, Durability};
+use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, Durability, VectoredWrite};
 use ashlar_env::units::ByteRange;
 use ashlar_volume::Replaceable;
 
@@ -133,13 +133,20 @@ impl<P: Platform> Disk for NodeDisk<P> {
     }
 
     fn is_memory(&self) -> bool {
-        matches!(self, Self::Memory(device) if device.is_memory())
+        match self {
+            Self::Memory(device) => device.is_memory(),
+            Self::Image(_) => false,
+            Self::Log(volume) => matches!(&*volume.borrow(), LogDisk::Lane(disk) if disk.is_memory()),
+        }
     }
 
     fn read_now(&self, start: u64, out: &mut [u8]) -> bool {
         match self {
             Self::Memory(device) => device.read_now(start, out),
-            Self::Image(_) | Self::Log(_) => false,
+            Self::Image(_) => false,
+            Self::Log(volume) => {
+                matches!(&*volume.borrow(), LogDisk::Lane(disk) if disk.read_now(start, out))
+            }
         }
     }
 
@@ -150,6 +157,11 @@ impl<P: Platform> Disk for NodeDisk<P> {
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
         dispatch_unboxed!(self, disk => disk.write(start, data, durability))
+    }
+
+    fn write_scattered(&self, ranges: &[ByteRange], data: &Buf) -> Option<VectoredWrite> {
+        let Current::Log(disk) = self.current() else { return None };
+        disk.write_scattered(ranges, data)
     }
 
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {

@@ -78,6 +78,12 @@ impl<P: Platform> Volume for GatewayVolume<P> {
         }
     }
 
+    /// A lane logs a batch as one operation. Under a rate limit, the first write of a batch would wait for the last.
+    fn prefers_batches(&self) -> bool {
+        matches!(self.0.destination, Destination::Routed(Routed::OneLane(_)))
+            && !self.0.admission.throttle().is_enabled()
+    }
+
     fn info(&self) -> VolumeInfo {
         match &self.0.destination {
             Destination::Routed(routed) => routed.info(),

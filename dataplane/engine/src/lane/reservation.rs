@@ -344,7 +344,7 @@ impl<E: Env, C: Chunks> SpaceReservation<E, C> {
         volume: VolumeNumber,
         bytes: u64,
     ) -> Result<Option<ReservedBytes<'_>>, LaneError> {
-        if !self.is_active() || self.base.state().is_thick(volume) {
+        if bytes == 0 || !self.is_active() || self.base.state().is_thick(volume) {
             return Ok(None);
         }
         Ok(Some(self.reserve_bytes(bytes).await?))

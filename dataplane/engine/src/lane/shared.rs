@@ -44,13 +44,15 @@ pub(crate) struct Shared {
 }
 
 impl Sink for Rc<Shared> {
-    /// Prefetches the map entry of the operation's first block. Applying operations one by one would stall on
+    /// Prefetches the first map entry of each run of the operation's blocks. Applying runs one by one would stall on
     /// each cache miss; back-to-back lookups let the CPU overlap the misses.
     fn prefetch(&self, op: &Op) {
-        if let Op::Data { volume, first, .. } = op
+        if let Op::Data { volume, blocks, checksums, .. } = op
             && let Some(volume) = self.state.borrow().volumes().get(volume)
         {
-            let _ = std::hint::black_box(volume.tree.find(*first));
+            for run in blocks.runs(checksums.len()) {
+                let _ = std::hint::black_box(volume.tree.find(run.start));
+            }
         }
     }
 
@@ -97,14 +99,16 @@ impl Sink for Rc<Shared> {
 }
 
 /// Returns the blocks whose contents `op` changes, with their volume, or with `None` for those of all volumes.
-fn changed_blocks(op: &Op) -> Option<(Option<VolumeNumber>, Range<u64>)> {
+fn changed_blocks(op: &Op) -> Vec<(Option<VolumeNumber>, Range<u64>)> {
     let blocks = |volume, first: u64, count: usize| Some((Some(volume), first..first + count as u64));
-    match op {
-        Op::Data { volume, first, checksums, .. } => blocks(*volume, *first, checksums.len()),
+    let changed = match op {
+        Op::Data { volume, blocks, checksums, .. } => {
+            return blocks.runs(checksums.len()).map(|run| (Some(*volume), run)).collect();
+        }
         &Op::Zero { volume, first, count } | &Op::Unmap { volume, first, count } => {
             blocks(volume, first, count as usize)
         }
-        Op::Control(bytes) => match Control::decode(bytes)? {
+        Op::Control(bytes) => Control::decode(bytes).and_then(|control| match control {
             Control::Reflink { volume, first, entries } => blocks(volume, first, entries.len()),
             Control::Resize { volume, size_bytes } => {
                 Some((Some(volume), size_bytes >> BLOCK_SHIFT..u64::MAX))
@@ -128,8 +132,9 @@ fn changed_blocks(op: &Op) -> Option<(Option<VolumeNumber>, Range<u64>)> {
             | Control::RetireSnapshot { .. }
             | Control::Compress { .. }
             | Control::Noop => None,
-        },
-    }
+        }),
+    };
+    changed.into_iter().collect()
 }
 
 impl Shared {

@@ -156,7 +156,7 @@ fn take_seal_waiters<K>(state: &mut State<K>) -> WaitList {
     if state.unsealed == 0 { std::mem::take(&mut state.seal_waiters) } else { WaitList::default() }
 }
 
-/// Calls `report` for `op`, whose payload starts at byte `at` of `segment`. Data with holes yields one call
+/// Calls `report` for `op`, whose payload starts at byte `at` of `segment`. Data yields one call
 /// per run of blocks. Returns the stored payload length in bytes.
 pub(super) fn each_applied(
     op: &Op,
@@ -165,9 +165,9 @@ pub(super) fn each_applied(
     mut report: impl FnMut(Applied<'_>),
 ) -> usize {
     let data_bytes = match op {
-        Op::Data { volume, first, checksums, .. } => {
+        Op::Data { volume, blocks, checksums, .. } => {
             let (volume, mut end) = (*volume, at as usize);
-            for (first, checksums) in runs(*first, checksums) {
+            for (first, checksums) in runs(blocks, checksums) {
                 let place = BlockLocation { segment, granule: (end / GRANULE_BYTES) as u32 };
                 report(match checksums[0].is_hole() {
                     true => Applied::Zero { volume, first, count: checksums.len() as u32 },

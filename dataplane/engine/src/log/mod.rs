@@ -66,7 +66,7 @@ pub use coordinator::{
     Commit, CommitError, Conversion, Coordinator, Doubt, LocalCoordinator, Objects, SpareAnswer,
     SpareRequest, fencing,
 };
-pub use op::{LogError, Op, Sink};
+pub use op::{BlockNumbers, LogError, Op, Sink};
 pub use recover::{RecoverError, Recovered, recover};
 pub(crate) use stores::{follow_layout, request_spare};
 pub use writer::{Append, Log};

@@ -1,5 +1,6 @@
 //! The operations that the log accepts, and the notifications and errors that it returns.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use ashlar_env::Buf;
@@ -12,15 +13,67 @@ use crate::segment::ReplicaError;
 use crate::format::applied::AppliedOp;
 use crate::format::record::{BlockChecksum, DATA_BLOCKS_MAX, PAYLOAD_BYTES_MAX, is_range, stored_bytes};
 
+/// The blocks of a volume that the blocks of a write go to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BlockNumbers {
+    /// Consecutive blocks, from this one on.
+    From(u64),
+    /// The number of each block. No number occurs twice.
+    Each(Arc<[u64]>),
+}
+
+impl BlockNumbers {
+    /// Returns the number of the write's block `nth`, which counts from 0.
+    ///
+    /// # Panics
+    /// If the write has no such block.
+    #[inline]
+    #[must_use]
+    pub fn get(&self, nth: usize) -> u64 {
+        match self {
+            Self::From(first) => first + nth as u64,
+            Self::Each(numbers) => numbers[nth],
+        }
+    }
+
+    /// Returns the runs of consecutive blocks of a write of `count` blocks, in the order of its data.
+    #[inline]
+    pub fn runs(&self, count: usize) -> impl Iterator<Item = Range<u64>> + Clone {
+        let mut nth = 0;
+        std::iter::from_fn(move || {
+            let (first, blocks) = (nth < count).then(|| self.run_at(nth, count))?;
+            nth += blocks;
+            Some(first..first + blocks as u64)
+        })
+    }
+
+    /// Returns the number of block `nth` of a write of `count` blocks, and how many blocks are consecutive from it on.
+    #[inline]
+    fn run_at(&self, nth: usize, count: usize) -> (u64, usize) {
+        let first = self.get(nth);
+        let Self::Each(numbers) = self else { return (first, count - nth) };
+        (first, (first..).zip(&numbers[nth..count]).take_while(|(next, number)| next == *number).count())
+    }
+
+    fn is_valid(&self, count: usize) -> bool {
+        match self {
+            Self::From(first) => is_range(*first, count as u64),
+            Self::Each(numbers) => {
+                count > 0 && numbers.len() == count && numbers.iter().all(|number| is_range(*number, 1))
+            }
+        }
+    }
+}
+
 /// An operation to be logged.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// Blocks with data, from `first` on.
+    /// Blocks with data. They are in one record, and therefore atomic, also if they are not consecutive.
     Data {
         /// the volume's number in the lane
         volume: u32,
-        /// the first block
-        first: u64,
+        /// the blocks, one for each checksum
+        blocks: BlockNumbers,
         /// the stored blocks, concatenated at granule boundaries
         payload: Buf,
         /// one checksum per block; a hole ([`BlockChecksum::HOLE`]) has no bytes in the payload
@@ -54,11 +107,10 @@ impl Op {
     /// Returns true if the operation's lengths are consistent and within limits.
     pub(super) fn is_valid(&self) -> bool {
         match self {
-            Self::Data { first, payload, checksums, control, .. } => {
-                is_range(*first, checksums.len() as u64)
+            Self::Data { blocks, payload, checksums, .. } => {
+                blocks.is_valid(checksums.len())
                     && checksums.len() <= DATA_BLOCKS_MAX
                     && checksums.iter().all(|checksum| checksum.granules <= 64)
-                    && (control.is_some() || !checksums.iter().all(BlockChecksum::is_hole))
                     && payload.len() + self.control_bytes() <= PAYLOAD_BYTES_MAX
                     && payload.len() == stored_bytes(checksums)
             }
@@ -85,18 +137,24 @@ impl Op {
 
     /// Returns true if the operation consumes space and must be rejected when the pool is full.
     pub(super) fn takes_space(&self) -> bool {
-        matches!(self, Self::Data { .. })
+        matches!(self, Self::Data { payload, control, .. } if !payload.is_empty() || control.is_some())
     }
 }
 
-/// Splits `checksums`, which start at block `first`, into runs of data blocks and runs of holes. Yields the
+/// Splits the `checksums` of `blocks` into runs of consecutive data blocks and runs of consecutive holes. Yields the
 /// first block and the checksums of each run.
-pub(super) fn runs(first: u64, checksums: &[BlockChecksum]) -> impl Iterator<Item = (u64, &[BlockChecksum])> {
-    let mut next = first;
-    checksums.chunk_by(|one, other| one.is_hole() == other.is_hole()).map(move |run| {
-        let first = next;
-        next += run.len() as u64;
-        (first, run)
+#[inline]
+pub(super) fn runs<'a>(
+    blocks: &'a BlockNumbers,
+    checksums: &'a [BlockChecksum],
+) -> impl Iterator<Item = (u64, &'a [BlockChecksum])> {
+    let mut nth = 0;
+    std::iter::from_fn(move || {
+        let is_hole = checksums.get(nth)?.is_hole();
+        let (first, consecutive) = blocks.run_at(nth, checksums.len());
+        let alike = checksums[nth..nth + consecutive].iter().take_while(|it| it.is_hole() == is_hole).count();
+        nth += alike;
+        Some((first, &checksums[nth - alike..nth]))
     })
 }
 

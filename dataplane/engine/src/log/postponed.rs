@@ -32,15 +32,15 @@ pub(super) struct PostponedTail {
 
 impl PostponedTail {
     fn changes(&self, volume: u32, blocks: &Range<u64>) -> bool {
-        self.ops.iter().any(|op| {
-            let (of, first, count) = match *op {
-                Op::Data { volume, first, ref checksums, .. } => (volume, first, checksums.len() as u64),
-                Op::Zero { volume, first, count } | Op::Unmap { volume, first, count } => {
-                    (volume, first, count.into())
-                }
-                Op::Control(_) => return true,
-            };
-            of == volume && first < blocks.end && blocks.start < first + count
+        let overlaps = |run: Range<u64>| run.start < blocks.end && blocks.start < run.end;
+        self.ops.iter().any(|op| match *op {
+            Op::Data { volume: of, ref blocks, ref checksums, .. } => {
+                of == volume && blocks.runs(checksums.len()).any(overlaps)
+            }
+            Op::Zero { volume: of, first, count } | Op::Unmap { volume: of, first, count } => {
+                of == volume && overlaps(first..first + u64::from(count))
+            }
+            Op::Control(_) => true,
         })
     }
 }

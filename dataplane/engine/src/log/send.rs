@@ -12,7 +12,7 @@ use crate::chunks::{Chunks, Reserve};
 use crate::ids::StoreSet;
 
 use super::assemble::RecordBuffers;
-use super::op::{LogError, Op, Sink, runs};
+use super::op::{BlockNumbers, LogError, Op, Sink, runs};
 use super::state::{InFlight, Item, Preallocated, Proof, Queued, State};
 use super::writer::{Completion, ReplicaAppend, Shared};
 use crate::format::lane_record::Root;
@@ -22,8 +22,8 @@ use crate::format::record::{
 };
 use crate::ids::TagKey;
 
-/// Placeholder volume, first block and checksums for an operation without data.
-const NO_DATA: (u32, u64, &[BlockChecksum]) = (0, 0, &[]);
+/// Placeholder volume, blocks and checksums for an operation without data.
+const NO_DATA: (u32, &BlockNumbers, &[BlockChecksum]) = (0, &BlockNumbers::From(0), &[]);
 
 /// The number of segments that operations may take from the stores' reserve until a checkpoint frees them.
 const RESERVE_SEGMENTS_MAX: usize = 3;
@@ -78,9 +78,9 @@ impl Size {
 
     pub fn plus(self, op: &Op) -> Self {
         let (header, data_bytes) = match op {
-            Op::Data { checksums, payload, control, .. } => {
+            Op::Data { blocks, checksums, payload, control, .. } => {
                 let data = checksums.iter().filter(|checksum| !checksum.is_hole()).count();
-                let extents = runs(0, checksums).count() + usize::from(control.is_some());
+                let extents = runs(blocks, checksums).count() + usize::from(control.is_some());
                 (extents * EXTENT_BYTES + data * CHECKSUM_BYTES, payload.len())
             }
             _ => (EXTENT_BYTES, 0),
@@ -409,10 +409,10 @@ fn reject<K>(state: &mut State<K>) -> Step {
     Step::Reject(rejected)
 }
 
-/// Returns the extents of `op` in the record with `key`. Data with holes yields one extent per run of blocks.
+/// Returns the extents of `op` in the record with `key`. Data yields one extent per run of blocks.
 pub(super) fn extents(op: &Op, key: TagKey) -> impl Iterator<Item = Extent<'_>> {
-    let ((volume, first, checksums), other) = match op {
-        Op::Data { volume, first, checksums, .. } => ((*volume, *first, &checksums[..]), None),
+    let ((volume, blocks, checksums), other) = match op {
+        Op::Data { volume, blocks, checksums, .. } => ((*volume, blocks, &checksums[..]), None),
         &Op::Zero { volume, first, count } => (NO_DATA, Some(Extent::Zero { volume, first, count })),
         &Op::Unmap { volume, first, count } => (NO_DATA, Some(Extent::Unmap { volume, first, count })),
         Op::Control(_) => (NO_DATA, None),
@@ -420,7 +420,7 @@ pub(super) fn extents(op: &Op, key: TagKey) -> impl Iterator<Item = Extent<'_>> 
     let control = op
         .control()
         .map(|bytes| Extent::Control { bytes: bytes.len() as u32, checksum: control_checksum(key, bytes) });
-    let runs = runs(first, checksums).map(move |(first, run)| match run[0].is_hole() {
+    let runs = runs(blocks, checksums).map(move |(first, run)| match run[0].is_hole() {
         true => Extent::Zero { volume, first, count: run.len() as u32 },
         false => Extent::Data { volume, first, checksums: run },
     });

@@ -12,8 +12,8 @@ use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::format::record::{Extent, control_checksum, decode_header, encode_header};
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind, SegmentSecret, StoreSet};
 use ashlar_engine::log::{
-    Applied, AppliedOp, BlockChecksum, Coordinator, LocalCoordinator, Log, LogConfig, LogError, Op, Planted,
-    RecoverError, Root, RunEnd, Sink,
+    Applied, AppliedOp, BlockChecksum, BlockNumbers, Coordinator, LocalCoordinator, Log, LogConfig, LogError,
+    Op, Planted, RecoverError, Root, RunEnd, Sink,
 };
 use ashlar_engine::segment::{SegmentWriter, Segments};
 use ashlar_engine::testing::Medium;
@@ -66,7 +66,7 @@ fn data(first: u64, blocks: usize, fill: u8) -> Op {
         .chunks(4096)
         .map(|block| BlockChecksum { value: SEED.checksum(block), granules: 64 })
         .collect();
-    Op::Data { volume: 1, first, payload, checksums, control: None }
+    Op::Data { volume: 1, blocks: BlockNumbers::From(first), payload, checksums, control: None }
 }
 
 fn control(text: &str) -> Op {
@@ -205,7 +205,7 @@ fn invalid_operation_does_not_fail_the_log() {
         let log = create(&env, &segments, &coordinator, &Seen::default()).await;
         let torn = Op::Data {
             volume: 1,
-            first: 1,
+            blocks: BlockNumbers::From(1),
             payload: buf(64, 1).freeze(),
             checksums: SmallVec::new(),
             control: None,

@@ -11,8 +11,8 @@ use ashlar_engine::chunks::StoreError;
 use ashlar_engine::format::record::{BlockChecksum, stored_bytes};
 use ashlar_engine::ids::{ChecksumSeed, Epoch, LaneId, LaneKey, SecretGenerator, SegmentId, SegmentKind};
 use ashlar_engine::log::{
-    Applied, AppliedOp, BlockLocation, Commit, Coordinator, Event, LaneRecord, LocalCoordinator, Log,
-    LogConfig, LogError, Op, Position, RecoverError, Recovered, Root, Sink, fencing,
+    Applied, AppliedOp, BlockLocation, BlockNumbers, Commit, Coordinator, Event, LaneRecord,
+    LocalCoordinator, Log, LogConfig, LogError, Op, Position, RecoverError, Recovered, Root, Sink, fencing,
 };
 use ashlar_engine::segment::{FenceMode, Segments};
 use ashlar_engine::testing::Medium;
@@ -96,7 +96,13 @@ pub fn operation(id: u64, kind: u64, blocks_max: u64, draw: &mut impl FnMut(u64)
                 checksums.push(BlockChecksum { value: SEED.checksum(&payload[at..end]), granules });
                 at = end;
             }
-            Op::Data { volume: 1, first: id, payload: payload.freeze(), checksums, control: None }
+            Op::Data {
+                volume: 1,
+                blocks: BlockNumbers::From(id),
+                payload: payload.freeze(),
+                checksums,
+                control: None,
+            }
         }
     }
 }

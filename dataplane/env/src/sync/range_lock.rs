@@ -2,7 +2,8 @@
 //!
 //! Each queued range counts the earlier ranges that conflict with it, and releasing a range decrements the
 //! counts of later ones. Conflict detection is a linear scan over the ranges in flight, which are few (the
-//! sum of the queue depths) and contiguous in memory. While all ranges are shared, there is no scan.
+//! sum of the queue depths) and contiguous in memory. While all ranges are shared, there is no scan. At high queue depths,
+//! a counting Bloom filter shows for most short ranges that they overlap no other, which also saves the scan.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -60,6 +61,53 @@ struct Table<O> {
     blocked: usize,
     /// The number of exclusive entries.
     exclusive: usize,
+    /// Counts the spans, once the table has had [`FILTERED_SPANS_MIN`] of them.
+    filter: Option<Box<SpanFilter>>,
+}
+
+/// The number of spans from which a scan costs more than the upkeep of a [`SpanFilter`].
+const FILTERED_SPANS_MIN: usize = 16;
+
+/// A counting Bloom filter with one hash function. A *cell* is an aligned group of blocks, and each counter has the number
+/// of spans that touch one of its cells.
+struct SpanFilter {
+    counters: [u32; Self::COUNTERS],
+    /// The number of spans that touch too many cells to be in `counters`.
+    long_spans: u32,
+}
+
+impl SpanFilter {
+    /// With 128 spans, about 6 % of the ranges need a scan in vain.
+    const COUNTERS: usize = 2048;
+    /// A cell has 8 blocks, so an aligned 4 KiB I/O touches one cell with either block size.
+    const CELL_SHIFT: u32 = 3;
+    const SPAN_CELLS_MAX: u64 = 4;
+
+    /// Returns the indexes of the counters of `span`, or `None` if `span` is long or empty.
+    #[inline]
+    fn counters_of(span: Span) -> Option<impl Iterator<Item = usize>> {
+        let (first, last) = (span.first >> Self::CELL_SHIFT, span.end.wrapping_sub(1) >> Self::CELL_SHIFT);
+        let is_short = span.first < span.end && last - first < Self::SPAN_CELLS_MAX;
+        is_short.then(|| (first..last + 1).map(|cell| cell as usize % Self::COUNTERS))
+    }
+
+    /// Adds `span` if `change` is 1, and removes `span` if `change` is -1.
+    #[inline]
+    fn count(&mut self, span: Span, change: i32) {
+        let apply = |counter: &mut u32| *counter = counter.strict_add_signed(change);
+        match Self::counters_of(span) {
+            Some(indexes) => indexes.for_each(|index| apply(&mut self.counters[index])),
+            None => apply(&mut self.long_spans),
+        }
+    }
+
+    /// Returns true if `span` certainly overlaps none of the counted spans.
+    #[inline]
+    fn excludes(&self, span: Span) -> bool {
+        self.long_spans == 0
+            && Self::counters_of(span)
+                .is_some_and(|mut indexes| indexes.all(|index| self.counters[index] == 0))
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -99,7 +147,10 @@ impl LockRange {
 impl<O> Table<O> {
     /// Returns the number of entries that conflict with `range` and arrived before `sequence`.
     fn count_conflicts(&self, range: LockRange, sequence: u64) -> u32 {
-        if self.exclusive == 0 && range.mode == LockMode::Shared {
+        let span = Span { first: range.first, end: range.end };
+        if self.exclusive == 0 && range.mode == LockMode::Shared
+            || self.filter.as_ref().is_some_and(|filter| filter.excludes(span))
+        {
             return 0;
         }
         let all = self.spans.iter().zip(&self.entries);
@@ -116,6 +167,9 @@ impl<O> Table<O> {
         self.exclusive += usize::from(mode == LockMode::Exclusive);
         let span = Span { first, end };
         let entry = Entry { sequence, blockers, next, volume, mode, owner, waker: None };
+        if let Some(filter) = &mut self.filter {
+            filter.count(span, 1);
+        }
         if let Some(index) = self.vacant.pop() {
             self.spans[index as usize] = span;
             self.entries[index as usize] = entry;
@@ -126,6 +180,12 @@ impl<O> Table<O> {
         self.entries.push(entry);
         // Reserve space for every index, so that a release never allocates.
         self.vacant.reserve(self.spans.len());
+        if self.spans.len() == FILTERED_SPANS_MIN {
+            // The table grows only when no span is vacant.
+            let mut filter = Box::new(SpanFilter { counters: [0; _], long_spans: 0 });
+            self.spans.iter().for_each(|span| filter.count(*span, 1));
+            self.filter = Some(filter);
+        }
         (index, blockers)
     }
 
@@ -134,6 +194,9 @@ impl<O> Table<O> {
         let Span { first, end } = std::mem::replace(&mut self.spans[index as usize], VACANT);
         let entry = &mut self.entries[index as usize];
         assert!(entry.sequence == sequence, "a range lock is released once");
+        if let Some(filter) = &mut self.filter {
+            filter.count(Span { first, end }, -1);
+        }
         entry.sequence = u64::MAX;
         entry.waker = None;
         self.blocked -= usize::from(entry.blockers > 0);
@@ -178,7 +241,8 @@ impl<O> Table<O> {
 impl<O> Default for RangeLock<O> {
     fn default() -> Self {
         let (spans, entries, vacant) = Default::default();
-        let table = Table { spans, entries, vacant, next_sequence: 0, blocked: 0, exclusive: 0 };
+        let table =
+            Table { spans, entries, vacant, next_sequence: 0, blocked: 0, exclusive: 0, filter: None };
         Self { table: RefCell::new(table), released: WaitList::default() }
     }
 }
@@ -186,7 +250,19 @@ impl<O> Default for RangeLock<O> {
 impl<O: Copy> RangeLock<O> {
     /// Queues a request for `range` of volume 0 without waiting. See [`LockGuard::granted`].
     pub fn request(&self, range: BlockRange, mode: LockMode, owner: O) -> LockGuard<'_, O> {
-        self.enqueue(&[LockRange { volume: 0, first: range.first().0, end: range.end().0, mode }], owner)
+        self.request_all([range], mode, owner)
+    }
+
+    /// Queues one request for all of `ranges` of volume 0 without waiting. The ranges may overlap each other.
+    pub fn request_all(
+        &self,
+        ranges: impl IntoIterator<Item = BlockRange>,
+        mode: LockMode,
+        owner: O,
+    ) -> LockGuard<'_, O> {
+        let to_lock =
+            |range: BlockRange| LockRange { volume: 0, first: range.first().0, end: range.end().0, mode };
+        self.enqueue(ranges.into_iter().map(to_lock), owner)
     }
 
     /// Queues one request for all of `ranges` on the first poll, and waits until it is granted. The ranges
@@ -195,17 +271,17 @@ impl<O: Copy> RangeLock<O> {
     /// Every release wakes all tasks that wait here, in the order in which they began to wait. This suits
     /// locks that are rarely contended and whose shared holders should resume in order, such as log writers.
     pub async fn acquire(&self, ranges: &[LockRange], owner: O) -> LockGuard<'_, O> {
-        let guard = self.enqueue(ranges, owner);
+        let guard = self.enqueue(ranges.iter().copied(), owner);
         self.released.wait_until(|| guard.is_granted()).await;
         guard
     }
 
     #[inline]
-    fn enqueue(&self, ranges: &[LockRange], owner: O) -> LockGuard<'_, O> {
+    fn enqueue(&self, ranges: impl Iterator<Item = LockRange>, owner: O) -> LockGuard<'_, O> {
         let mut table = self.table.borrow_mut();
         let (mut head, mut is_uncontended) = (None, true);
         for range in ranges {
-            let (index, blockers) = table.insert(*range, owner, head);
+            let (index, blockers) = table.insert(range, owner, head);
             head = Some(index);
             is_uncontended &= blockers == 0;
         }
@@ -473,12 +549,10 @@ mod tests {
 
     fn any_range() -> impl Strategy<Value = LockRange> {
         let mode = prop_oneof![Just(Shared), Just(Exclusive)];
-        (0..2_u32, 0..20_u64, 1..6_u64, mode).prop_map(|(volume, first, count, mode)| LockRange {
-            volume,
-            first,
-            end: first + count,
-            mode,
-        })
+        // Some ranges are far apart, some share the counters of the filter, and a few are too long for the filter.
+        let first = prop_oneof![0..20_u64, 0..400_u64, 16_370..16_420_u64];
+        (0..2_u32, first, prop_oneof![30 => 1..6_u64, 1 => 20..50_u64], mode)
+            .prop_map(|(volume, first, count, mode)| LockRange { volume, first, end: first + count, mode })
     }
 
     fn conflict(a: &LockRange, b: &LockRange) -> bool {
@@ -490,7 +564,7 @@ mod tests {
         #[test]
         fn grants_follow_the_order_of_arrival(
             steps in prop::collection::vec(
-                (any::<bool>(), prop::collection::vec(any_range(), 1..3), any::<usize>()),
+                (prop::bool::weighted(0.6), prop::collection::vec(any_range(), 1..3), any::<usize>()),
                 1..120,
             )
         ) {
@@ -500,7 +574,7 @@ mod tests {
                 let is_taken = live.iter().flat_map(|(held, _)| held).any(|held| conflict(held, &ranges[0]));
                 prop_assert_eq!(lock.is_available(ranges[0]), !is_taken);
                 if arrives || live.is_empty() {
-                    let guard = lock.enqueue(&ranges, ());
+                    let guard = lock.enqueue(ranges.iter().copied(), ());
                     live.push((ranges, guard));
                 } else {
                     // Release granted and waiting requests alike.

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use ashlar_env::disk::Durability;
 use ashlar_env::sync::WaitList;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
-use ashlar_env::{Clock, Instant, Rng, Spawn, Volume, VolumeError};
+use ashlar_env::{Buf, Clock, Instant, Rng, Spawn, Volume, VolumeError};
 use ashlar_forwarding::{Route, Way};
 use ashlar_sim::check::Value;
 use ashlar_sim::check::register::Checker;
@@ -76,6 +76,7 @@ impl Start for Model {
                     return Ok(Outcome::Data(data(blocks.borrow()[range.first().0 as usize], 0)));
                 }
                 Operation::Write { range, data, .. } => (range, data, false),
+                Operation::WriteBatch { ranges, data, .. } => (ranges[1], data.slice(512, 512), false),
                 Operation::CompareAndWrite { range, data, .. } => (range, data, true),
                 _ => return Ok(Outcome::Done),
             };
@@ -183,6 +184,15 @@ impl World {
             }
         }
         let session = current.get();
+        // Every other write is the second of a batch, whose first write goes to a block that nobody reads.
+        let operation = match operation {
+            Operation::Write { range, data, durability } if attempt.is_multiple_of(2) => {
+                let ranges = [block(BLOCKS + attempt % 1000), range].into();
+                let data = Buf::from_heap([&[0; 512], &data[..]].concat().into());
+                Operation::WriteBatch { ranges, data, durability }
+            }
+            other => other,
+        };
         let reply = Rc::new((RefCell::new(None), WaitList::default()));
         let (world, sender) = (Rc::clone(self), Rc::clone(&reply));
         // Until this task runs, the command is in the network or in the socket of a paused node.

@@ -29,9 +29,9 @@ use std::rc::Rc;
 use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::reservation::HostId;
-use ashlar_env::sync::{LockGuard, LockMode, PooledDetacher, RangeLock};
-use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
-use ashlar_env::volume::{Issuer, Operation, Outcome, Rank, VolumeInfo};
+use ashlar_env::sync::{LockGuard, LockMode, LockRange, PooledDetacher, RangeLock};
+use ashlar_env::units::{BlockRange, BlockSize, ByteRange, Lba, VolumeId};
+use ashlar_env::volume::{BATCH_WRITES_MAX, Issuer, Operation, Outcome, Rank, VolumeInfo};
 use ashlar_env::{Env, Volume, VolumeError};
 
 use crate::check::{access, check, within};
@@ -343,7 +343,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Volume for BlockVolume<E, D, S> {
         if !inner.is_aligned(range) {
             return None;
         }
-        inner.peek(issuer, range).or_else(|| inner.read_now(issuer, range)).map(Outcome::Data)
+        inner.peek(range).or_else(|| inner.read_now(issuer, range)).map(Outcome::Data)
     }
 }
 
@@ -356,7 +356,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         }
         match operation {
             Operation::Read { range } if self.is_aligned(range) => {
-                if let Some(data) = self.peek(issuer, range) {
+                if let Some(data) = self.peek(range) {
                     return Ok(Outcome::Data(data));
                 }
                 let len = self.byte_len(range) as usize;
@@ -427,6 +427,9 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 let _guard = self.lock_range(issuer, range, LockMode::Exclusive, Access::Write).await?;
                 self.read_modify_write(self.bytes(range), Some(&data), durability).await?;
             }
+            O::WriteBatch { ranges, data, durability } => {
+                self.write_batch(issuer, &ranges, &data, durability).await?;
+            }
             O::Flush => return self.flush().await,
             O::WriteZeroes { range, free, durability } => {
                 self.write_zeroes(issuer, range, free, durability).await?;
@@ -466,6 +469,39 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         Ok(Outcome::Done)
     }
 
+    /// Executes an [`Operation::WriteBatch`].
+    async fn write_batch(
+        &self,
+        issuer: Issuer,
+        ranges: &[BlockRange],
+        data: &Buf,
+        durability: Durability,
+    ) -> Result<(), VolumeError> {
+        let widened = ranges.iter().map(|range| self.widen(*range));
+        let mut guard = self.locks.request_all(widened, LockMode::Exclusive, issuer.host);
+        if !guard.is_granted() {
+            guard = guard.granted().await;
+        }
+        let last = ranges.iter().max_by_key(|range| range.end()).expect("a checked batch is not empty");
+        self.recheck(issuer, *last, Access::Write)?;
+        let mut bytes = [ByteRange { start: 0, len: 0 }; BATCH_WRITES_MAX];
+        let bytes = &mut bytes[..ranges.len()];
+        bytes.iter_mut().zip(ranges).for_each(|(bytes, range)| *bytes = self.bytes(*range));
+        if let Some(write) = self.disk.write_scattered(bytes, data) {
+            return write.await.map_err(|error| VolumeError::from_write(&error));
+        }
+        let mut offset = 0;
+        for (range, bytes) in ranges.iter().zip(bytes) {
+            let written =
+                Box::pin(self.write_any(*range, data.slice(offset, bytes.len as usize), durability));
+            // After the first write, only a path error is true of the whole batch. The host then repeats the writes.
+            written.await.map_err(|error| if offset == 0 { error } else { VolumeError::NotServed })?;
+            offset += bytes.len as usize;
+        }
+        drop(guard);
+        Ok(())
+    }
+
     async fn flush(&self) -> Result<Outcome, VolumeError> {
         let info = self.info.get();
         if info.volatile_cache && !info.read_only {
@@ -475,10 +511,16 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     }
 
     /// Returns the range without copying, if the disk has it in memory and no write conflicts.
-    fn peek(&self, issuer: Issuer, range: BlockRange) -> Option<Buf> {
+    fn peek(&self, range: BlockRange) -> Option<Buf> {
         let data = self.disk.peek(self.byte_start(range), self.byte_len(range) as usize)?;
-        let guard = self.locks.request(self.widen(range), LockMode::Shared, issuer.host);
-        guard.is_granted().then_some(data)
+        self.is_readable_now(range).then_some(data)
+    }
+
+    /// Returns true if no write holds or awaits `range`. A read that ends before its task yields needs no more of a lock.
+    fn is_readable_now(&self, range: BlockRange) -> bool {
+        let range = self.widen(range);
+        let (first, end) = (range.first().0, range.end().0);
+        self.locks.is_available(LockRange { volume: 0, first, end, mode: LockMode::Shared })
     }
 
     /// Copies the range synchronously, if the disk is memory and neither scheduler nor range lock would
@@ -493,8 +535,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         if permit.is_some_and(|permit| permit.is_queued()) {
             return None;
         }
-        let guard = self.locks.request(self.widen(range), LockMode::Shared, issuer.host);
-        (guard.is_granted() && self.disk.read_now(self.byte_start(range), &mut buf)).then(|| buf.freeze())
+        (self.is_readable_now(range) && self.disk.read_now(self.byte_start(range), &mut buf))
+            .then(|| buf.freeze())
     }
 
     /// Writes an aligned or unaligned range. The caller holds the range lock.

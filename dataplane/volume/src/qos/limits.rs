@@ -86,7 +86,7 @@ impl Limiter {
     }
 
     pub(super) fn reserve(&self, cost: Cost, now: Instant) -> Grants {
-        let ios = self.ios.as_ref().map(|bucket| bucket.reserve(1, now));
+        let ios = self.ios.as_ref().map(|bucket| bucket.reserve(cost.ios, now));
         let bytes =
             self.bytes.as_ref().filter(|_| cost.bytes > 0).map(|bucket| bucket.reserve(cost.bytes, now));
         let ready = ios.iter().chain(&bytes).map(|grant| grant.ready).max();
@@ -151,9 +151,10 @@ impl Limits {
     }
 }
 
-/// The cost of an operation: 1 I/O plus its bytes.
+/// The cost of an operation: 1 I/O for each of its commands, plus its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cost {
+    pub ios: u64,
     pub bytes: u64,
 }
 
@@ -166,7 +167,7 @@ impl Cost {
             Operation::CompareAndWritePart { data, .. } => Some(data.len() as u64),
             _ => data_bytes(operation, block),
         };
-        bytes.map(|bytes| Self { bytes })
+        bytes.map(|bytes| Self { ios: operation.commands(), bytes })
     }
 }
 
@@ -181,6 +182,7 @@ pub(crate) fn data_bytes(operation: &Operation, block: BlockSize) -> Option<u64>
         | Operation::Compare { range, .. }
         | Operation::CompareAndWrite { range, .. }
         | Operation::Verify { range } => Some(of(range)),
+        Operation::WriteBatch { data, .. } => Some(data.len() as u64),
         Operation::Copy { sources, .. } => {
             Some(sources.iter().fold(0, |sum: u64, range| sum.saturating_add(of(range))))
         }

@@ -87,6 +87,7 @@ impl<E, V: Start> Split<E, V> {
                 };
                 self.each_piece(range, write).await?;
             }
+            O::WriteBatch { .. } => return Err(VolumeError::Unsupported),
             O::Compare { range, expected } => {
                 let compare = |piece: &Piece| O::Compare {
                     range: piece.range,

@@ -20,7 +20,7 @@ use crate::lane::maps::Maps;
 use crate::lane::pools::objects::PooledVec;
 use crate::lane::space::write_throttle::WriteThrottle;
 use crate::lane::state::{LaneState, blocks_of};
-use crate::log::{BlockChecksum, Op};
+use crate::log::{BlockChecksum, BlockNumbers, Op};
 use crate::map::Entry;
 
 /// Keeps further rewrites from being logged until it is dropped.
@@ -182,7 +182,7 @@ fn operations((volume, mut first): RangeId, entries: &[Entry], mut stored: BufMu
                 .collect();
             operations.push(Op::Data {
                 volume,
-                first,
+                blocks: BlockNumbers::From(first),
                 payload: stored.slice(start, len),
                 checksums,
                 control: None,

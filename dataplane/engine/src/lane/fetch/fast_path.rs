@@ -118,7 +118,9 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                 }
                 checksums.push(entry.checksum());
             }
-            if !self.read_from_memory(location, &checksums, &mut blocks[at..at + checksums.len()]) {
+            let is_read = self.read_from_memory(location, &checksums, &mut blocks[at..at + checksums.len()]);
+            self.was_in_memory.set(is_read);
+            if !is_read {
                 if checksums.len() < blocks.len() || !self.is_aligned(location) {
                     return None;
                 }
@@ -136,6 +138,12 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
             runs += 1;
         }
         Some(FastRead::Done { runs })
+    }
+
+    /// Returns true if the last stored blocks that [`Self::try_fast_read`] has looked for were in memory. The next ones
+    /// probably are too, because that depends on the devices.
+    pub(crate) fn reads_from_memory(&self) -> bool {
+        self.was_in_memory.get()
     }
 
     /// Fills `blocks` from `location`. Returns false unless they are in memory and match their `checksums`.

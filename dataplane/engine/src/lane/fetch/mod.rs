@@ -5,6 +5,7 @@ pub(super) mod fast_path;
 mod runs;
 pub(super) mod translator;
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::Duration;
@@ -81,6 +82,8 @@ pub(crate) struct Fetcher<E: Env, C: Chunks> {
     fragments_in_flight: Rc<()>,
     /// The vectors in which reads collect their runs.
     runs: Rc<VecPool<Run>>,
+    /// See [`Self::reads_from_memory`].
+    was_in_memory: Cell<bool>,
 }
 
 impl<E: Env, C: Chunks> Fetcher<E, C> {
@@ -99,6 +102,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
             catch_up_deadline: base.env.now().plus(CATCH_UP_TIME),
             fragments_in_flight: Rc::default(),
             runs: Rc::default(),
+            was_in_memory: Cell::new(false),
         }
     }
 

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::buf::{Buf, BufMut, MAX_BYTES};
-use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, Durability};
+use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, Durability, VectoredWrite};
 use ashlar_env::units::ByteRange;
 
 use crate::chunks::Chunks;
@@ -132,6 +132,23 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
         }))
     }
 
+    fn is_memory(&self) -> bool {
+        self.lane.0.fetcher.reads_from_memory()
+    }
+
+    fn read_now(&self, start: u64, out: &mut [u8]) -> bool {
+        let (lane, len) = (&self.lane.0, out.len());
+        if !is_block_aligned(start, len) || self.check_readable(start, len as u64).is_err() {
+            return false;
+        }
+        let Some(FastRead::Done { runs }) = lane.fetcher.try_fast_read(self.volume, start, out) else {
+            return false;
+        };
+        let (first, end) = blocks(start, start + len as u64);
+        lane.defragmenter.note_read(self.volume, first..end, Some(runs));
+        true
+    }
+
     fn write(
         &self,
         start: u64,
@@ -150,6 +167,25 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
             written.map_err(|error| lane.base.host_error(error))
         };
         self.lane.0.pools.writes.store_future(write)
+    }
+
+    fn write_scattered(&self, ranges: &[ByteRange], data: &Buf) -> Option<VectoredWrite> {
+        let is_whole = |range: &ByteRange| is_block_aligned(range.start, range.len as usize);
+        if !ranges.iter().all(is_whole) || data.len() > atomic_bytes(512) as usize {
+            return None;
+        }
+        let mut numbers = Vec::with_capacity(data.len() / BLOCK_BYTES);
+        for range in ranges {
+            let (first, end) = blocks(range.start, range.end());
+            numbers.extend(first..end);
+        }
+        assert!(numbers.len() * BLOCK_BYTES == data.len(), "the ranges are as long as the data");
+        let (lane, volume, data) = (Rc::clone(&self.lane.0), self.volume, data.clone());
+        Some(Box::pin(async move {
+            lane.base.check_owner().map_err(disk_error)?;
+            let written = lane.writer.write_scattered(volume, numbers.into(), data).await;
+            written.map_err(|error| lane.base.host_error(error))
+        }))
     }
 
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {

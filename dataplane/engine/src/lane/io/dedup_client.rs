@@ -21,6 +21,7 @@ use crate::lane::base::Base;
 use crate::lane::compression::is_zero;
 use crate::lane::maps::Maps;
 use crate::lane::state::VolumeNumber;
+use crate::log::BlockNumbers;
 use crate::map::Entry;
 
 /// The longest time that a write waits for the store.
@@ -71,7 +72,7 @@ impl Backoff {
 
 /// The blocks of a write that the store has. Must be held until the write has been logged.
 pub(crate) struct Duplicates<'a> {
-    /// In ascending order; never empty.
+    /// In the order of the write's data; never empty.
     pub references: Vec<StoreReference>,
     _grant: GrantGuard<'a>,
 }
@@ -98,11 +99,11 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
         }
     }
 
-    /// Returns the blocks of `data`, a write to `volume` at block `first`, that references can replace.
+    /// Returns the blocks of `data`, a write to `blocks` of `volume`, that references can replace.
     pub(crate) async fn find_duplicates(
         &self,
         volume: VolumeNumber,
-        first: u64,
+        blocks: &BlockNumbers,
         data: &[u8],
     ) -> Option<Duplicates<'_>> {
         let (caller, store) = self.sharing_store()?;
@@ -111,14 +112,14 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
             return None;
         }
         // Boxed so that it does not enlarge the writes of other groups.
-        Box::pin(self.look_up(caller, store, first, data)).await
+        Box::pin(self.look_up(caller, store, blocks, data)).await
     }
 
     async fn look_up(
         &self,
         caller: &Caller<E>,
         store: LaneKey,
-        first: u64,
+        blocks: &BlockNumbers,
         data: &[u8],
     ) -> Option<Duplicates<'_>> {
         let request =
@@ -129,12 +130,12 @@ impl<E: Env, C: Chunks> DedupClient<E, C> {
             return None;
         };
         let mut references = Vec::new();
-        for ((block, bytes), verdict) in (first..).zip(data.as_chunks::<BLOCK_BYTES>().0).zip(verdicts) {
+        for ((nth, bytes), verdict) in data.as_chunks::<BLOCK_BYTES>().0.iter().enumerate().zip(verdicts) {
             if let Verdict::Stored(store_block) = verdict
                 && !is_zero(bytes)
             {
                 references.push(StoreReference {
-                    block,
+                    block: blocks.get(nth),
                     store_block,
                     checksum: self.base.checksum_seed().checksum(bytes),
                 });

@@ -21,6 +21,7 @@ use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT, Birth};
 use crate::lane::LaneError;
 use crate::lane::io::write::{Clear, Writer};
 use crate::lane::state::VolumeNumber;
+use crate::log::BlockNumbers;
 use crate::map::Entry;
 
 /// Maximum number of blocks reflinked by one log operation.
@@ -144,7 +145,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
             let count = (self.data_bytes() >> BLOCK_SHIFT).min(blocks - done);
             let buf = self.pools.buffers.blocks.alloc((count << BLOCK_SHIFT) as usize).await;
             let data = self.reader.read_blocks(piece.from, source + done, buf).await?;
-            self.write_blocks(piece.to, target + done, data.freeze()).await?;
+            self.write_blocks(piece.to, BlockNumbers::From(target + done), data.freeze()).await?;
             done += count;
         }
         Ok(())

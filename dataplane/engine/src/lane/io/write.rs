@@ -1,11 +1,16 @@
 //! The write path of a volume.
 
+use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use ashlar_env::Env;
 use ashlar_env::buf::{Buf, MAX_BYTES};
 use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::spawn::yield_now;
+use ashlar_env::sync::{LockMode, LockRange};
+use ashlar_env::volume::BATCH_WRITES_MAX;
+use smallvec::SmallVec;
 
 use crate::chunks::Chunks;
 use crate::format::compression::Compression;
@@ -26,7 +31,7 @@ use crate::lane::reservation::SpaceReservation;
 use crate::lane::shared::OPERATION_BYTES;
 use crate::lane::space::write_throttle::WriteThrottle;
 use crate::lane::state::VolumeNumber;
-use crate::log::Op;
+use crate::log::{BlockNumbers, Op};
 
 /// Maximum number of blocks cleared by one log operation, which bounds the time to apply it.
 const CLEAR_BLOCKS_MAX: u64 = 1 << 16;
@@ -90,27 +95,33 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         }
     }
 
-    /// Atomically writes whole blocks starting at `first`, and returns once they are durable. The caller must
+    /// Atomically writes the whole blocks of `data` to `blocks`, and returns once they are durable. The caller must
     /// hold the guard from [`Appender::admit_write`].
     pub(crate) async fn write_blocks(
         &self,
         volume: VolumeNumber,
-        first: u64,
+        blocks: BlockNumbers,
         data: Buf,
     ) -> Result<(), LaneError> {
         assert!(data.len().is_multiple_of(BLOCK_BYTES), "the log takes only whole blocks");
         let count = data.len() / BLOCK_BYTES;
-        self.maps.load_inner_pages(volume, first..first + count as u64).await?;
+        for run in blocks.runs(count) {
+            self.maps.load_inner_pages(volume, run).await?;
+        }
         let (zeros, longest_zero_run) = count_zero_blocks(&data);
-        if zeros == count {
+        if let BlockNumbers::From(first) = blocks
+            && zeros == count
+        {
             return self.appender.append_locked(|| Op::Zero { volume, first, count: count as u32 }).await;
         }
         // Held until the write is logged, so that the block store cannot free these blocks before a map has them.
-        let duplicates = self.dedup.find_duplicates(volume, first, &data).await;
+        let duplicates = self.dedup.find_duplicates(volume, &blocks, &data).await;
         let references = duplicates.as_ref().map_or(&[][..], |duplicates| &duplicates.references);
         let compression = self.base.state().compression();
+        // A block of zeros in a batch may be a whole write, which would take no space if it had arrived alone.
+        let hole_blocks_min = if matches!(blocks, BlockNumbers::From(_)) { HOLE_BLOCKS_MIN } else { 1 };
         let should_compress =
-            compression != Compression::None || longest_zero_run >= HOLE_BLOCKS_MIN || !references.is_empty();
+            compression != Compression::None || longest_zero_run >= hole_blocks_min || !references.is_empty();
         let omitted = if should_compress { zeros + references.len() } else { 0 };
         let data_bytes = (count - omitted) * BLOCK_BYTES;
         // A throttled write waits for the progress of a round, so the log must get a spare if that round needs one.
@@ -132,7 +143,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
                     // Compressing 1 MiB takes milliseconds, so let other tasks run.
                     yield_now().await;
                 }
-                match references.next_if(|reference| reference.block == first + nth) {
+                match references.next_if(|reference| reference.block == blocks.get(nth as usize)) {
                     Some(_) => compressor.skip(),
                     None => compressor.add(compression, block, &mut self.pools.zstd.borrow_mut()),
                 }
@@ -144,7 +155,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         self.appender
             .append_locked(|| Op::Data {
                 volume,
-                first,
+                blocks: blocks.clone(),
                 payload: payload.clone(),
                 checksums: checksums.clone(),
                 control: control.clone(),
@@ -209,6 +220,29 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         guard.end(written)
     }
 
+    /// Atomically writes block `n` of `data` to block `numbers[n]`. No number may occur twice.
+    pub(crate) async fn write_scattered(
+        &self,
+        volume: VolumeNumber,
+        numbers: Arc<[u64]>,
+        data: Buf,
+    ) -> Result<(), LaneError> {
+        let bounds = |(first, end): (u64, u64), number: &u64| (first.min(*number), end.max(number + 1));
+        let (first, end) = numbers.iter().fold((u64::MAX, 0), bounds);
+        let blocks = BlockNumbers::Each(numbers);
+        let to_lock =
+            |run: Range<u64>| LockRange { volume, first: run.start, end: run.end, mode: LockMode::Shared };
+        let ranges: SmallVec<_, BATCH_WRITES_MAX> =
+            blocks.runs(data.len() / BLOCK_BYTES).map(to_lock).collect();
+        let guard = self.range_locks.lock_all(&ranges).await;
+        let write = async {
+            let _admitted = self.appender.admit_write().await?;
+            self.check_bounds(volume, first << BLOCK_SHIFT, (end - first) << BLOCK_SHIFT)?;
+            self.write_blocks(volume, blocks, data).await
+        };
+        guard.end(write.await)
+    }
+
     /// Writes `data` as two operations. A record never spans segments, so 1 MiB records would leave 1/16 of every
     /// shard unused.
     pub(crate) async fn write_halves(
@@ -233,7 +267,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         let _admitted = self.appender.admit_write().await?;
         self.check_bounds(volume, start, data.len() as u64)?;
         if is_aligned {
-            return self.write_blocks(volume, start >> BLOCK_SHIFT, data).await;
+            return self.write_blocks(volume, BlockNumbers::From(start >> BLOCK_SHIFT), data).await;
         }
         // Boxed because this future is large and rare; it would otherwise enlarge that of every whole-block
         // write.
@@ -253,7 +287,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         let mut cover = self.reader.read_blocks(volume, first, cover).await?;
         let skip = (start - (first << BLOCK_SHIFT)) as usize;
         memcpy::copy(CopyPath::PartialBlock, &mut cover[skip..skip + data.len()], data);
-        self.write_blocks(volume, first, cover.freeze()).await
+        self.write_blocks(volume, BlockNumbers::From(first), cover.freeze()).await
     }
 
     /// Checks that the `len` bytes at `start` lie within the current size of `volume`.

@@ -29,6 +29,7 @@ use crate::lane::maps::Maps;
 use crate::lane::maps::diff::{Holes, Visit};
 use crate::lane::pools::Pools;
 use crate::lane::state::{VolumeNumber, blocks_of};
+use crate::log::BlockNumbers;
 use crate::map::{Entry, Tree};
 
 /// Maximum number of blocks that one step unmaps because the parent has no data there.
@@ -351,7 +352,11 @@ impl<E: Env, C: Chunks> Flattener<E, C> {
             Some(data) => {
                 let bytes = |blocks: u64| blocks as usize * BLOCK_BYTES;
                 self.writer
-                    .write_blocks(pass.volume, start, data.slice(bytes(start - first), bytes(end - start)))
+                    .write_blocks(
+                        pass.volume,
+                        BlockNumbers::From(start),
+                        data.slice(bytes(start - first), bytes(end - start)),
+                    )
                     .await
             }
         };

@@ -12,7 +12,7 @@ use crate::format::applied::{Event, Position};
 use crate::format::lane_record::{LaneRecord, Run, RunEnd};
 use crate::format::record::{BlockChecksum, Extent, Record, decode_header, stored_bytes, verify_payload};
 use crate::ids::{SegmentId, SegmentKind, StoreSet, TagKey};
-use crate::log::{Op, Planted};
+use crate::log::{BlockNumbers, Op, Planted};
 use crate::segment::Segments;
 
 /// A log that has been read to its end, and not changed.
@@ -381,7 +381,7 @@ fn push_operations(record: &Record<'_>, bytes: &[u8], ops: &mut Vec<Op>) {
         ops.push(match extent {
             Extent::Data { volume, first, checksums } => Op::Data {
                 volume,
-                first,
+                blocks: BlockNumbers::From(first),
                 payload: payload(stored_bytes(checksums)),
                 checksums: checksums.into(),
                 control: None,

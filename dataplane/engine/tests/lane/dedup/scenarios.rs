@@ -304,3 +304,24 @@ fn blocks_with_the_same_crcs_are_not_merged() {
         assert_image(&domain, (1, 1), &[1, 1]).await;
     });
 }
+
+#[test]
+fn a_batch_refers_to_the_store_for_each_of_its_blocks_that_the_store_has() {
+    run(1 << 20, |domain| async move {
+        share_image(&domain).await;
+        let (shared, lane) = (image(1), domain.lane(3));
+        let writes = [(40, shared[5]), (41, 7), (3, 0), (9, shared[6]), (8, shared[7]), (1, 8)];
+        let ranges = writes.map(|(block, _)| range(block, 1));
+        let data = Buf::from_heap(writes.map(|(_, content)| block_of(content)).concat().into());
+        lane.disk(1, 4096).write_scattered(&ranges, &data).unwrap().await.unwrap();
+
+        let mut expected = [0; 64];
+        writes.iter().for_each(|(block, content)| expected[*block as usize] = *content);
+        assert_image(&domain, (3, 1), &expected).await;
+        drop(lane);
+        domain.crash(Crash::Power).await;
+        assert_image(&domain, (3, 1), &expected).await;
+        assert_eq!(domain.deduplicated_blocks(3).await, 3);
+        domain.check().await;
+    });
+}

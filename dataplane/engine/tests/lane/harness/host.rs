@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::ByteRange;
+use ashlar_env::volume::BATCH_WRITES_MAX;
 use ashlar_env::{Clock, Env, Rng};
 use ashlar_sim::check::Value;
 use ashlar_sim::check::stamp::{Corruption, value_of};
@@ -131,7 +132,8 @@ impl Host {
         let count = 1 + env.random_below((self.blocks - first).min(longest));
         match env.random_below(12) {
             0..4 => self.read(lane, first, count).await,
-            4..9 => self.write(lane, writer, first, count, 0..0).await,
+            4..8 => self.write(lane, writer, first, count, 0..0).await,
+            8 => self.write_batch(lane, writer, count).await,
             9 => {
                 let hole = first + env.random_below(count);
                 let end = hole + 1 + env.random_below(first + count - hole);
@@ -205,6 +207,36 @@ impl Host {
             check();
         }
         self.end(ticket, result);
+    }
+
+    /// Writes about `count` blocks as a batch of 4 KiB writes to random places. Some of the writes are zeros.
+    async fn write_batch(&self, lane: &SimLane, writer: u32, count: u64) {
+        let (env, page_blocks) = (self.world.env(), u64::from(4096 / self.block));
+        let Some(pages) = Some(self.blocks / page_blocks).filter(|pages| *pages > 0) else { return };
+        let mut firsts = Vec::new();
+        for _ in 0..count.div_ceil(page_blocks).min(BATCH_WRITES_MAX as u64) {
+            let first = env.random_below(pages) * page_blocks;
+            firsts.extend((!firsts.contains(&first)).then_some(first));
+        }
+        let mut data = env.buffers().alloc(firsts.len() * 4096).await;
+        let (writer, mut checks) = (self.first_writer.get() + writer, Vec::new());
+        let ranges: Vec<_> = firsts.iter().map(|first| self.range(*first, page_blocks)).collect();
+        let begin = |((first, range), page): ((&u64, &ByteRange), &mut [u8])| {
+            if env.random_below(8) == 0 {
+                page.fill(0);
+                return self.ledger.borrow_mut().begin_zeroes(*first, page_blocks, true);
+            }
+            let ticket = self.ledger.borrow_mut().begin_write(writer, *first, page, true);
+            checks.extend(self.watch_write.map(|watch| watch(self.number, range.start, page)));
+            ticket
+        };
+        let tickets: Vec<_> = firsts.iter().zip(&ranges).zip(data.chunks_mut(4096)).map(begin).collect();
+        let write = lane.disk(self.number, self.block).write_scattered(&ranges, &data.freeze());
+        let result = self.maybe_cancelled(write.expect("a lane takes whole blocks")).await;
+        if result == Some(Ok(())) {
+            checks.into_iter().for_each(|check| check());
+        }
+        tickets.into_iter().for_each(|ticket| self.end(ticket, result.clone()));
     }
 
     pub async fn clear(&self, lane: &SimLane, first: u64, count: u64, unmap: bool) {
