@@ -84,6 +84,9 @@ pub(super) enum ShareCommand {
         volume: String,
         /// What `ashlar share id` prints on that machine
         machine_id: String,
+        /// The machine's token is confined to no project, although the volume is in one
+        #[arg(long)]
+        unconfined: bool,
     },
     /// Take a share away from a machine; its mounts fail, and another member takes over if it was the server
     Deny {
@@ -123,10 +126,14 @@ pub(super) fn run(command: ShareCommand, global: &Global) -> Result<(), CliError
             let id = KeySeed::load(&state_dir)?.node_id(&identity.id(&state_dir)?).to_string();
             output::show(global.output, &json!({ "machine_id": id }), |_| id.clone())
         }
-        ShareCommand::Allow { volume, machine_id } => {
+        ShareCommand::Allow { volume, machine_id, unconfined } => {
             let (cluster, machine) = (global.cluster(), machine_id.parse::<NodeId>()?);
-            cluster.allow_member(&volume, &machine.host(), machine.member_key())?;
-            let host = cluster.qualify(&machine.host().name())?;
+            // The machine looks for the name that its own token gives it.
+            let host = match project_of(&cluster, &volume)?.filter(|_| !unconfined) {
+                Some(project) => format!("{project}.{}", machine.host().name()),
+                None => cluster.qualify(&machine.host().name())?,
+            };
+            cluster.allow_member_as(&volume, &machine.host(), &host, machine.member_key())?;
             let result = json!({ "volume": volume, "host": host });
             output::show(global.output, &result, |_| format!("allowed host {host} on share {volume}"))
         }
@@ -150,6 +157,16 @@ pub(super) fn run(command: ShareCommand, global: &Global) -> Result<(), CliError
     }
 }
 
+/// Returns the project that contains `volume`, if any.
+fn project_of<'a>(cluster: &Cluster, volume: &'a str) -> Result<Option<&'a str>, Error> {
+    let group = volume.split('/').next().unwrap_or_default();
+    let Some((project, _)) = group.split_once('.') else { return Ok(None) };
+    match cluster.call(|client| client.project(project)) {
+        Err(error) if [ErrorKind::NotFound, ErrorKind::Invalid].contains(&error.kind()) => Ok(None),
+        found => found.map(|_| Some(project)),
+    }
+}
+
 impl Mount {
     fn run(self, global: &Global) -> Result<(), CliError> {
         start_log("info");
@@ -160,12 +177,14 @@ impl Mount {
         let host = Arc::new(self.host.host_as(machine.host(), state_dir));
         let shares = self.share.shares(cluster.clone(), host.clone(), self.host.transport, state_dir)?;
         let volume_id = cluster.call(|client| client.volume(&self.volume))?.id;
-        self.become_member(&cluster, &*host, &machine, volume_id)?;
         let directory =
             std::path::absolute(&self.directory).map_err(|it| Error::io("find", &self.directory, it))?;
+        let has_joined = self.become_member(&cluster, &*host, &machine, volume_id)?;
         if let Err(error) = shares.mount(volume_id, &directory, self.fs, &self.options) {
-            if shares.is_running(volume_id) {
-                let _ = shares.leave(volume_id);
+            let has_left = !shares.is_running(volume_id) || shares.leave(volume_id).is_ok();
+            // A member would keep everybody from connecting the volume, which may never have been meant as a share.
+            if has_joined && has_left {
+                let _ = cluster.deny_member(volume_id, host.id());
             }
             return Err(error.into());
         }
@@ -176,7 +195,10 @@ impl Mount {
             std::thread::sleep(POLL_INTERVAL);
         }
         if !shares.is_running(volume_id) {
+            let denial = self.denial_file(volume_id);
+            let recorded = std::fs::write(&denial, "");
             let _ = shares.leave(volume_id);
+            recorded.map_err(|error| Error::io("write", &denial, error))?;
             let request = format!("keep share {} mounted", self.volume);
             return Err(Error::new(ErrorKind::Conflict, request, "this machine is no longer a member").into());
         }
@@ -191,29 +213,49 @@ impl Mount {
         Ok(())
     }
 
+    /// Returns the file that exists from the denial of this machine until it is found to be a member again. A service manager
+    /// restarts this command, which must not undo the denial with its own token.
+    fn denial_file(&self, volume_id: Uuid) -> PathBuf {
+        self.state_dir.join(format!("denied-share-{volume_id}"))
+    }
+
+    /// Makes this machine a member. Returns false if it was one already.
     fn become_member(
         &self,
         cluster: &Cluster,
         host: &dyn Host,
         machine: &NodeId,
         volume_id: Uuid,
-    ) -> Result<(), Error> {
+    ) -> Result<bool, Error> {
         let (name, share) =
             (cluster.qualify(&host.id().name())?, cluster.call(|it| it.share_by_id(volume_id))?);
-        if share.is_none_or(|share| share.key_of(&name) != Some(machine.member_key())) {
-            cluster.allow_member(&self.volume, host.id(), machine.member_key()).map_err(
-                |error| match error.kind() {
-                    ErrorKind::Denied => error
-                        .hint(format!("have an operator run: ashlar share allow {} {machine}", self.volume)),
-                    _ => error,
-                },
-            )?;
+        let is_member = share.is_some_and(|share| share.key_of(&name) == Some(machine.member_key()));
+        let refuse = |error: Error| {
+            let is_unconfined =
+                name == host.id().name() && matches!(project_of(cluster, &self.volume), Ok(Some(_)));
+            let option = if is_unconfined { " --unconfined" } else { "" };
+            error.hint(format!("have an operator run: ashlar share allow {} {machine}{option}", self.volume))
+        };
+        let denial = self.denial_file(volume_id);
+        if is_member {
+            // It is usually absent.
+            let _ = std::fs::remove_file(&denial);
+        } else if denial.exists() {
+            let request = format!("mount share {}", self.volume);
+            return Err(refuse(Error::new(
+                ErrorKind::Denied,
+                request,
+                "an operator has denied this machine",
+            )));
+        } else {
+            let allowed = cluster.allow_member(&self.volume, host.id(), machine.member_key());
+            allowed.map_err(|error| if error.kind() == ErrorKind::Denied { refuse(error) } else { error })?;
         }
         cluster.enroll(host)?;
         if let Some(node) = cluster.local_node() {
             cluster.try_locate(host.id(), &node);
         }
-        Ok(())
+        Ok(!is_member)
     }
 }
 

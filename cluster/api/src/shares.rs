@@ -23,6 +23,8 @@ pub struct ShareView {
     pub members: Vec<ShareMemberView>,
     /// The member that holds the lease; null if none does.
     pub server: Option<ShareServerView>,
+    /// The member that has last failed as the server; null if a server has answered its clients since.
+    pub failed_server: Option<String>,
 }
 
 /// A machine that may mount a share.
@@ -40,6 +42,9 @@ pub struct ShareMemberView {
 pub struct ShareServerView {
     /// Name of its host.
     pub host: String,
+    /// Its key. A project cannot find that key by the name, if the names of several members are hidden from it.
+    #[schema(value_type = String)]
+    pub key: MemberKey,
     /// What it has declared.
     pub terms: LeaseTerms,
     /// True if a member has reported that the server does not answer, and the server has not objected yet.
@@ -57,8 +62,10 @@ impl ShareView {
             size_bytes: volume.size_bytes,
             version: share.version,
             members: share.members.iter().map(member).collect(),
+            failed_server: share.failed_server.as_ref().map(ToString::to_string),
             server: share.lease.as_ref().map(|lease| ShareServerView {
                 host: lease.host.to_string(),
+                key: share.members[&lease.host],
                 terms: lease.terms.clone(),
                 is_challenged: lease.is_challenged,
                 is_fenced: !state.exports().targets().contains_key(&lease.terms.target),

@@ -179,18 +179,20 @@ impl Follower {
             return Ok(());
         };
         self.observe(&share, asked_at);
-        let Some(decision) = self.election.decide(&share, now(), self.duty(), context.is_answered()) else {
-            return Ok(());
-        };
-        let step = match decision {
-            Decision::Challenge => LeaseStep::Challenge,
-            Decision::Renew => LeaseStep::Renew,
-            Decision::Release => {
+        let is_answered = context.is_answered();
+        let step = match self.election.decide(&share, now(), self.duty(), is_answered) {
+            None if is_answered && share.failed_server.is_some() && self.election.holds(&share) => {
+                LeaseStep::Recover
+            }
+            None => return Ok(()),
+            Some(Decision::Challenge) => LeaseStep::Challenge,
+            Some(Decision::Renew) => LeaseStep::Renew,
+            Some(Decision::Release) => {
                 // Another member may take a released lease without waiting.
                 self.server.iter().for_each(Server::abandon);
-                LeaseStep::Release
+                if self.is_leaving() { LeaseStep::Release } else { LeaseStep::Fail }
             }
-            Decision::Acquire => LeaseStep::Acquire(self.new_terms()?),
+            Some(Decision::Acquire) => LeaseStep::Acquire(self.new_terms()?),
         };
         let asked_at = now();
         let share = context.command(&self.cluster, MemberCommand::Lease { version: share.version, step })?;

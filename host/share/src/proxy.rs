@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::AsFd;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use ashlar_api::ShareView;
@@ -20,7 +20,8 @@ use ashlar_state::{LeaseTerms, MemberKey};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::client::TlsStream;
 
@@ -34,6 +35,10 @@ const BUFFER_BYTES: usize = 128 << 10;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of connections whose peer has yet to prove that it is a member.
 const HANDSHAKES_MAX: usize = 64;
+/// The kernel's NFS client connects from a port below this one.
+const PRIVILEGED_PORTS_END: u16 = 1024;
+/// How long a local connection waits for the checks of earlier ones. The kernel repeats a connection that is refused.
+const OWNER_CHECK_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A member probes its server this often per lease.
 pub const PROBES_PER_LEASE: u32 = 8;
@@ -52,9 +57,8 @@ struct Route {
 
 impl Route {
     fn of(share: &Option<ShareView>) -> Option<Self> {
-        let share = share.as_ref()?;
-        let server = share.server.as_ref()?;
-        Some(Self { terms: server.terms.clone(), key: share.key_of(&server.host)? })
+        let server = share.as_ref()?.server.as_ref()?;
+        Some(Self { terms: server.terms.clone(), key: server.key })
     }
 }
 
@@ -84,8 +88,12 @@ impl Proxy {
 
     async fn serve_kernel(self: Arc<Self>, socket: TcpStream) -> io::Result<()> {
         // NFS believes the user IDs that a client states.
-        if !is_from_root(&socket)? {
-            tracing::warn!("refused a connection to a share from a local user other than root");
+        if !is_from_root(&socket).await? {
+            // Any user can cause this, and must not fill the log.
+            static WARNING: Once = Once::new();
+            WARNING.call_once(|| {
+                tracing::warn!("refusing connections to shares from local users other than root")
+            });
             return Ok(());
         }
         socket.set_nodelay(true)?;
@@ -256,12 +264,23 @@ async fn copy(
     }
 }
 
-/// Returns true if the other end of a loopback connection belongs to root or to the kernel.
-fn is_from_root(socket: &TcpStream) -> io::Result<bool> {
+/// Returns true if the other end of a loopback connection belongs to root or to the kernel, and has a privileged port.
+///
+/// The port alone proves nothing, because an administrator can open those ports to all users. But only the table of all
+/// sockets has the owner, and any user can make that table take seconds to read. The port keeps ordinary users from causing
+/// such a read, and the read happens on another thread than the one that relays the traffic.
+async fn is_from_root(socket: &TcpStream) -> io::Result<bool> {
+    static READS: Semaphore = Semaphore::const_new(1);
     let (SocketAddr::V4(peer), SocketAddr::V4(own)) = (socket.peer_addr()?, socket.local_addr()?) else {
         return Ok(false);
     };
-    Ok(is_owned_by_root(&std::fs::read_to_string("/proc/net/tcp")?, peer, own))
+    if peer.port() >= PRIVILEGED_PORTS_END {
+        return Ok(false);
+    }
+    // A user who may bind those ports still cannot pile up connections without end.
+    let Ok(_turn) = timeout(OWNER_CHECK_WAIT_MAX, READS.acquire()).await else { return Ok(false) };
+    spawn_blocking(move || Ok(is_owned_by_root(&std::fs::read_to_string("/proc/net/tcp")?, peer, own)))
+        .await?
 }
 
 /// Returns true if the `table` of `/proc/net/tcp` has an established socket of root from `local` to `remote`. The table also
@@ -282,6 +301,16 @@ mod tests {
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
+
+    /// Even root is refused, so the refusal cannot have come from the table of sockets.
+    #[test]
+    fn a_connection_from_an_ordinary_port_is_refused_without_looking_for_its_owner() {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+            let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            assert!(!is_from_root(&listener.accept().await.unwrap().0).await.unwrap());
+        });
+    }
 
     #[test]
     fn a_flood_of_handshakes_displaces_only_its_own() {

@@ -1,6 +1,10 @@
 //! The remedies of findings about hosts and targets.
 
-use ashlar_api::codes;
+use std::sync::Arc;
+
+use ashlar_api::{MemberCommand, MemberRequest, codes};
+use ashlar_attach::{Access, Cluster, FakeHost, Host, KeySeed, Takeover};
+use ashlar_state::{LeaseStep, LeaseTerms};
 
 use crate::harness::node::{NodeDir, cli_ok};
 
@@ -44,4 +48,31 @@ fn hosts_without_a_secret_for_one_protocol() {
         .follow(&node, &[("NQN", "nqn.2026-11.test:c")]);
     assert_eq!(node.findings(), []);
     assert_eq!(bystander.read(1, 0, 512), [7; 512]);
+}
+
+#[test]
+fn share_not_served() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    cli_ok(&node, &["volume", "create", "files", "--memory", "--size", "8MiB"]);
+    let (cluster, directory) = (Cluster::new(node.client.clone()), dir.path("a"));
+    let host = Arc::new(FakeHost::new("a".parse().unwrap()));
+    let seed = KeySeed::load(&directory).unwrap();
+    cluster.allow_member("files", host.id(), seed.member_key()).unwrap();
+    let volume_id = node.client.volume("files").unwrap().id;
+    let send = |step| {
+        let share = node.client.share_by_id(volume_id).unwrap().unwrap();
+        let (name, command) = (&share.members[0].host, MemberCommand::Lease { version: share.version, step });
+        let signature = seed.signing_key().sign(&command.signed_bytes(volume_id, name));
+        node.client.member_command("files", name, &MemberRequest { command, signature }).unwrap();
+    };
+    let target = cluster.new_exclusive_target(volume_id, host.id()).unwrap();
+    send(LeaseStep::Acquire(LeaseTerms {
+        target,
+        address: ([192, 0, 2, 1], 7100).into(),
+        duration_ms: 4000,
+    }));
+    send(LeaseStep::Fail);
+    node.await_remedy(&codes::data::SHARE_NOT_SERVED, 1).follow(&node, &[]);
+    cluster.publish("files", host.id(), Access::Exclusive, Takeover::Never).unwrap();
 }

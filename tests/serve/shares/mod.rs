@@ -259,6 +259,23 @@ fn a_full_share_refuses_writes_and_still_fails_over() {
 }
 
 #[test]
+#[ignore = "it waits for a lease and a grace period; `scripts/test shares` runs it"]
+fn a_failure_of_the_server_is_a_finding_until_the_share_works_again() {
+    let Some(testbed) = &Testbed::start() else { return };
+    let a = testbed.boot("docker", "a");
+    a.docker("Create", "files", json!({ "shared": "true", "size": "64MiB" })).unwrap();
+    a.docker("Mount", "files", Value::Null).unwrap();
+    a.write("before");
+    let is_reported = || cli_ok(&testbed.node, &["status"]).contains("share_not_served");
+    assert!(!is_reported());
+    let group = a.process.id().to_string();
+    assert!(Command::new("pkill").args(["-KILL", "-g", &group, "ganesha"]).status().unwrap().success());
+    testbed.node.wait_until("the failure is reported", is_reported);
+    a.write("after");
+    testbed.node.wait_until("the finding has ended", || !is_reported());
+}
+
+#[test]
 fn a_volume_with_other_contents_is_not_served_and_not_changed() {
     let Some(testbed) = &Testbed::start() else { return };
     let a = testbed.boot("docker", "a");
@@ -300,6 +317,47 @@ fn a_volume_with_other_contents_is_not_served_and_not_changed() {
     });
     assert!(mount_as("hostile", "any").contains("neither a directory nor a regular file"));
     assert_eq!(fs::read_to_string(&victim).unwrap(), "a file of the machine");
+}
+
+#[test]
+fn a_failed_mount_command_leaves_the_volume_as_it_was() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    cli_ok(&node, &["volume", "create", "db", "--memory", "--size", "8MiB"]);
+    let (state, target) = (dir.path("state"), dir.path("mounted"));
+    // Whichever of the kernel's NFS client and its initiator is missing, no file system fits into this volume.
+    let arguments = [
+        "share",
+        "mount",
+        "db",
+        target.to_str().unwrap(),
+        "--fs",
+        "xfs",
+        "--state-dir",
+        state.to_str().unwrap(),
+    ];
+    assert_ne!(node.cli(&arguments).0, 0);
+    assert_eq!(node.client.shares().unwrap().shares, []);
+}
+
+#[test]
+fn an_admin_allows_a_machine_under_the_name_that_its_project_gives_it() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    cli_ok(&node, &["device", "add", dir.path("disk0").to_str().unwrap(), "--size", "1GiB"]);
+    cli_ok(&node, &["project", "create", "acme"]);
+    let cases = [
+        ("acme.files", "a", None, "acme.a-"),
+        ("acme.more", "b", Some("--unconfined"), "b-"),
+        ("my.files", "c", None, "c-"),
+    ];
+    for (volume, machine, option, name_start) in cases {
+        cli_ok(&node, &["volume", "create", volume, "--size", "8MiB"]);
+        let id = KeySeed::load(&dir.path(machine)).unwrap().node_id(&machine.parse().unwrap()).to_string();
+        let arguments: Vec<_> = ["share", "allow", volume, &id].into_iter().chain(option).collect();
+        let output = cli_ok(&node, &arguments);
+        assert!(output.contains(&format!("allowed host {name_start}")), "{output}");
+    }
 }
 
 /// Once another member has fenced it, the device of the former process would block `sync` and the shutdown of the machine.

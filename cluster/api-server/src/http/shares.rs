@@ -159,7 +159,7 @@ async fn command(
     }
     match command {
         MemberCommand::Lease { version, step } => {
-            let is_logged = matches!(step, LeaseStep::Acquire(_) | LeaseStep::Release);
+            let is_logged = !matches!(step, LeaseStep::Challenge | LeaseStep::Renew);
             let action = member.action(ShareStep::Lease { version, step, target_id: Uuid::new_v4() });
             if is_logged { &control } else { &unlogged }.submit(action).await?;
         }
@@ -183,17 +183,6 @@ async fn attach(control: &ControlHandle, member: &Member, target: &str) -> Resul
     {
         Err(error) if error.kind != ApiErrorKind::Exists => return Err(error.into()),
         _ => {}
-    }
-    // A host that connects the volume directly also attaches it first, and then looks for others. So at least one of the two
-    // sees the other.
-    let state = control.state();
-    let targets: Vec<_> = state.exports().attachments(member.volume_id).into_iter().map(|it| it.0).collect();
-    if let Some(other) = targets.iter().find(|it| ***it != target) {
-        let reason = Reason::new(ApiErrorKind::InUse, format!("the volume is in use by target {other}"));
-        return Err(member.error(reason.hint("disconnect the volume from the hosts of that target")));
-    }
-    if targets.is_empty() {
-        return Err(lost());
     }
     // This revocation changes nothing, but fails unless all gateways have applied the deletion of the previous target.
     control.submit(Action::SetAnyHost { target: target.clone(), any_host: false }).await?;

@@ -59,6 +59,23 @@ impl Exports {
             .hint(format!("unmount it on that machine, then run `ashlar share deny {name} {host}`")))
     }
 
+    /// Checks that `target` may export `volume`. Only the target of its lease exports a share, because a second target
+    /// would let two machines mount the file system.
+    pub(crate) fn check_attachable(&self, volume: &Volume, target: &Name) -> Result<(), Reason> {
+        if self.is_lease_target(volume, target) { Ok(()) } else { self.check_not_shared(volume) }
+    }
+
+    /// Checks that `target` is not that of the lease of `volume`. The server would stay connected, and pass an error to
+    /// all programs. The end of the lease deletes the whole target instead, and then the clients only wait.
+    pub(crate) fn check_detachable(&self, volume: &Volume, target: &Name) -> Result<(), Reason> {
+        if self.is_lease_target(volume, target) { self.check_not_shared(volume) } else { Ok(()) }
+    }
+
+    fn is_lease_target(&self, volume: &Volume, target: &Name) -> bool {
+        let lease = self.shares.get(&volume.id).and_then(|share| share.lease.as_ref());
+        lease.is_some_and(|lease| lease.terms.target == *target)
+    }
+
     pub(crate) fn change_share(
         &mut self,
         context: &ShareContext<'_>,
@@ -91,6 +108,10 @@ impl Exports {
                 .hint("share a writable clone, and mount it read-only"));
         }
         let members = self.shares.get(&volume.id).map(|share| &share.members);
+        if let (None, Some((target, _))) = (members, self.attachments(volume.id).first()) {
+            return Err(Reason::new(ApiErrorKind::InUse, format!("the volume is in use by target {target}"))
+                .hint("disconnect the volume from the hosts of that target"));
+        }
         match members.and_then(|members| members.get(host)) {
             Some(present) if *present == key => return Ok(Vec::new()),
             None if members.is_some_and(|members| members.len() >= SHARE_MEMBERS_MAX) => {
@@ -104,8 +125,9 @@ impl Exports {
         // The holder of an earlier key loses its lease.
         let mut events = self.deny_member(context, volume.id, host);
         if !self.shares.contains_key(&volume.id) {
-            self.shares
-                .insert(volume.id, Share { members: Map::default(), version: context.applied, lease: None });
+            let share =
+                Share { members: Map::default(), version: context.applied, lease: None, failed_server: None };
+            self.shares.insert(volume.id, share);
         }
         self.share_mut(volume.id).members.insert(host.clone(), key);
         self.index.share_member(host, true);
@@ -118,6 +140,7 @@ impl Exports {
         let remaining = share.lease.clone().filter(|lease| lease.host != *host);
         let events = self.set_lease(context, volume, remaining);
         self.share_mut(volume).members.remove(host);
+        self.share_mut(volume).failed_server.take_if(|failed| failed == host);
         self.index.share_member(host, false);
         if self.shares[&volume].members.is_empty() {
             self.shares.remove(&volume);
@@ -140,7 +163,15 @@ impl Exports {
                 Some(ShareLease { is_challenged: false, ..lease })
             }
             (LeaseStep::Release, Some(lease)) if lease.host == *host => None,
-            (LeaseStep::Renew | LeaseStep::Release, _) => {
+            (LeaseStep::Fail, Some(lease)) if lease.host == *host => {
+                self.share_mut(volume.id).failed_server = Some(host.clone());
+                None
+            }
+            (LeaseStep::Recover, Some(lease)) if lease.host == *host => {
+                events.extend(self.share_mut(volume.id).failed_server.take().map(|_| Event::ShareChanged));
+                Some(lease)
+            }
+            (LeaseStep::Renew | LeaseStep::Release | LeaseStep::Fail | LeaseStep::Recover, _) => {
                 return Err(conflict("the host does not hold the lease"));
             }
             (LeaseStep::Acquire(_), Some(lease)) if !lease.is_challenged => {
@@ -301,7 +332,8 @@ mod tests {
         let state = &mut shared();
         assert_eq!(step(state, "c", acquire(1)), Err(ApiErrorKind::NotFound));
         step(state, "a", acquire(1)).unwrap();
-        for refused in [acquire(2), LeaseStep::Renew, LeaseStep::Release] {
+        for refused in [acquire(2), LeaseStep::Renew, LeaseStep::Release, LeaseStep::Fail, LeaseStep::Recover]
+        {
             assert_eq!(step(state, "b", refused), Err(ApiErrorKind::Conflict));
         }
         step(state, "b", LeaseStep::Challenge).unwrap();
@@ -343,16 +375,55 @@ mod tests {
         run(state, [Action::AddDevice(new_device("/d")), Action::CreateVolume(volume)]);
         run(state, [Action::CreateHost(new_host("a"))]);
         run(state, [Action::CreateSnapshot { snapshot: snapshot.clone(), id: Some(1) }]);
-        run(state, [change("a", ShareStep::Allow(MemberKey([1; 32])))]);
+        run(
+            state,
+            [Action::CreateTarget(new_target("t")), change("a", ShareStep::Allow(MemberKey([1; 32])))],
+        );
         for action in [
+            Action::AttachVolume { target: name("t"), volume: files.clone(), nsid: None },
             Action::DeleteVolume { volume: files },
             Action::DeleteGroup { group: name("files"), force: false },
-            Action::RestoreSnapshot { snapshot, volume: None, force: false },
+            Action::RenameGroup { group: name("files"), to: name("acme.files") },
+            Action::Import(ImportAction::Begin { group: name("files"), purpose: ImportPurpose::Restore }),
+            Action::RestoreSnapshot { snapshot: snapshot.clone(), volume: None, force: false },
+            Action::RestoreSnapshot { snapshot, volume: None, force: true },
         ] {
             let error = state.apply(&command(action.clone())).unwrap_err();
             assert_eq!(error.kind, ApiErrorKind::InUse, "{action:?}");
             run(&mut state.clone(), [change("a", ShareStep::Deny), action]);
         }
+    }
+
+    #[test]
+    fn only_the_lease_exports_a_share() {
+        let (state, volume) = (&mut shared(), VolumeName::parse("files").unwrap());
+        let refusal = |state: &mut State, action| state.apply(&command(action)).unwrap_err().kind;
+        let attach = |target| Action::AttachVolume { target, volume: volume.clone(), nsid: None };
+        step(state, "a", acquire(1)).unwrap();
+        let target = share(state).lease.clone().unwrap().terms.target;
+        run(state, [attach(target.clone())]);
+        assert_eq!(
+            refusal(state, Action::DetachVolume { target, volume: volume.clone() }),
+            ApiErrorKind::InUse
+        );
+
+        run(state, ["a", "b"].map(|host| change(host, ShareStep::Deny)));
+        run(state, [Action::CreateTarget(new_target("t")), attach(name("t"))]);
+        assert_eq!(refusal(state, change("a", ShareStep::Allow(MemberKey([1; 32])))), ApiErrorKind::InUse);
+    }
+
+    #[test]
+    fn a_failure_is_remembered_until_a_server_works_or_the_failed_one_has_left() {
+        let state = &mut shared();
+        for (host, step_of_host) in [("a", acquire(1)), ("a", LeaseStep::Fail), ("b", acquire(2))] {
+            step(state, host, step_of_host).unwrap();
+        }
+        assert_eq!((share(state).failed_server.clone(), targets(state)), (Some(name("a")), vec!["2"]));
+        let mut denied = state.clone();
+        run(&mut denied, [change("a", ShareStep::Deny)]);
+        step(state, "b", LeaseStep::Recover).unwrap();
+        assert!(share(state).failed_server.is_none() && share(&denied).failed_server.is_none());
+        assert_eq!(targets(state), ["2"]);
     }
 
     #[test]

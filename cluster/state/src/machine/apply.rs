@@ -379,10 +379,14 @@ impl State {
                 self.exports.delete_target(&self.catalog, self.applied, target, *force)
             }
             Action::AttachVolume { target, volume, nsid } => {
-                self.exports.attach_volume(&self.catalog, target, self.catalog.find_volume(volume)?, *nsid)
+                let volume = self.catalog.find_volume(volume)?;
+                self.exports.check_attachable(volume, target)?;
+                self.exports.attach_volume(&self.catalog, target, volume, *nsid)
             }
             Action::DetachVolume { target, volume } => {
-                self.exports.detach_volume(&self.catalog, target, self.catalog.find_volume(volume)?)
+                let volume = self.catalog.find_volume(volume)?;
+                self.exports.check_detachable(volume, target)?;
+                self.exports.detach_volume(&self.catalog, target, volume)
             }
             Action::AttachSnapshot { target, from, id, nsid } => {
                 self.attach_snapshot(target, &crate::NewClone::base(*id, from.clone()), *nsid, time_ms)

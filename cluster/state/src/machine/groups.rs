@@ -73,6 +73,10 @@ impl State {
         }
         for volume in self.catalog.volumes_of(from) {
             self.check_not_temporary(to, crate::name_in_group(&volume.name))?;
+            // The members and the target of a share would stay behind in the former project.
+            if crate::Temporaries::tag_prefix(from) != crate::Temporaries::tag_prefix(to) {
+                self.exports.check_not_shared(volume)?;
+            }
         }
         let ids: Vec<_> = self.catalog.volumes_of(from).map(|volume| volume.id).collect();
         let renamed = |id: &VolumeId| Event::VolumeRenamed {

@@ -155,6 +155,9 @@ impl State {
                 self.catalog.group_of_action(&self.devices, action).filter(|_| action.is_allowed_in_import());
             return self.imports.check_session(&group.ok_or_else(not_allowed)?, *session);
         }
+        if let Action::Share { volume, step: crate::ShareStep::Allow(_), .. } = action {
+            return self.imports.check_not_importing(&volume.group());
+        }
         if self.imports.all().is_empty() || !self.conflicts_with_import(action) {
             return Ok(());
         }
@@ -201,6 +204,7 @@ impl State {
                 let cause = format!("volume {name} does not support snapshots");
                 return Err(Reason::new(ApiErrorKind::Conflict, cause).hint("choose another group"));
             }
+            self.exports.check_not_shared(volume)?;
             if let Some((target, _)) = self.exports.attachments(volume.id).first() {
                 let cause = format!("volume {name} is attached to target {target}");
                 return Err(Reason::new(ErrorCode::VolumeAttached, cause).hint(format!(
@@ -278,6 +282,10 @@ impl State {
                 return Ok(events);
             }
             (ExportChange::RememberAttachments, _) => {
+                // This is the first step of a demotion, which must not detach the other volumes in vain.
+                self.catalog
+                    .visible_volumes_of(group)
+                    .try_for_each(|it| self.exports.check_not_shared(it))?;
                 return self.mirrors.remember_attachments(&self.catalog, &self.exports, group);
             }
             (ExportChange::Activate, MirrorRole::Promoting) => {

@@ -374,7 +374,8 @@ impl State {
         Ok(vec![self.catalog.remove_snapshot(&name.group, snapshot.id)])
     }
 
-    /// Restores a snapshot, or `only` one of its volumes. Without `force`, none of these may be attached.
+    /// Restores a snapshot, or `only` one of its volumes. Without `force`, none of these may be attached. None may
+    /// be a share, whose server keeps the file system mounted without any user's doing.
     pub(super) fn restore_snapshot(
         &mut self,
         name: &SnapshotName,
@@ -383,11 +384,7 @@ impl State {
     ) -> Outcome {
         let (snapshot, only) = self.catalog.find_restored(name, only)?;
         let volumes = only.map_or_else(|| snapshot.volumes.keys().copied().collect(), |volume| vec![volume]);
-        if !force {
-            for volume in volumes.iter().map(|id| &self.catalog.volumes()[id]) {
-                self.exports.check_not_shared(volume)?;
-            }
-        }
+        volumes.iter().try_for_each(|id| self.exports.check_not_shared(&self.catalog.volumes()[id]))?;
         let attached = volumes.iter().find_map(|volume| {
             let (target, _) = *self.exports.attachments(*volume).first()?;
             Some((&self.catalog.volumes()[volume].name, target))

@@ -16,10 +16,15 @@ use crate::{Access, Error, ErrorKind, HostId, Result};
 impl Cluster {
     /// Lets the machine `host`, which has `key`, mount a volume as a share.
     pub fn allow_member(&self, volume: &str, host: &HostId, key: MemberKey) -> Result<()> {
-        let name = self.qualify(&host.name())?;
+        self.allow_member_as(volume, host, &self.qualify(&host.name())?, key)
+    }
+
+    /// Like [`Self::allow_member`], for a machine whose token may be in another project than this one's, and which
+    /// therefore has the `name` of that project.
+    pub fn allow_member_as(&self, volume: &str, host: &HostId, name: &str, key: MemberKey) -> Result<()> {
         self.on_one_node(|client| {
-            register(client, host, &name)?;
-            client.allow_member(volume, &name, &AllowMemberRequest { key })?;
+            register(client, host, name)?;
+            client.allow_member(volume, name, &AllowMemberRequest { key })?;
             Ok(())
         })
     }

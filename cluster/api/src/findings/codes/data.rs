@@ -119,6 +119,13 @@ definitions! {
      volumes.",
     remedy "Repair the disk if it reports errors. Then have the host write the affected blocks again." [];
 
+    SHARE_NOT_SERVED = "share_not_served", Warning, Volume,
+    "The server of a share has failed, and no member has served the share since. Programs that use the share wait. The \
+     members keep trying, so a finding that lasts has a cause that all of them meet, such as a damaged file system. The \
+     cause is in the log of the driver, or of `ashlar share mount`, on the member that has failed.",
+    remedy "To repair the file system, remove every member like this one, and connect the volume to one machine."
+        ["ashlar share deny {volume} {host}"];
+
     GROUP_MISPLACED = "group_misplaced", Warning, Group,
     "A group has data on a node that lacks devices of the group's class, or does not match its node selector. That follows \
      a change of the class, the selector, a node's labels or a device's class. The data keeps all its replicas, and the \

@@ -32,6 +32,9 @@ pub struct Share {
     /// `None` while no member serves the share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<ShareLease>,
+    /// The member that has last failed as the server, if no server has answered its clients since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_server: Option<Name>,
 }
 
 /// The right of one member to mount the volume of a share.
@@ -71,6 +74,10 @@ pub enum LeaseStep {
     Renew,
     /// As the server, give up the lease.
     Release,
+    /// As the server, give up the lease because this machine cannot serve the share.
+    Fail,
+    /// As the server, report that the share works again after a failure.
+    Recover,
     /// Take a lease that is free or challenged.
     Acquire(LeaseTerms),
 }
@@ -99,6 +106,12 @@ impl ShareStep {
         let verb = match self {
             Self::Allow(_) => return format!("allow host {host} on share {volume}"),
             Self::Deny => return format!("deny host {host} on share {volume}"),
+            Self::Lease { step: LeaseStep::Fail, .. } => {
+                return format!("record that host {host} has failed to serve share {volume}");
+            }
+            Self::Lease { step: LeaseStep::Recover, .. } => {
+                return format!("record that host {host} serves share {volume} after a failure");
+            }
             Self::Lease { step: LeaseStep::Challenge, .. } => "challenge",
             Self::Lease { step: LeaseStep::Renew, .. } => "renew",
             Self::Lease { step: LeaseStep::Release, .. } => "release",

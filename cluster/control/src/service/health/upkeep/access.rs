@@ -1,7 +1,7 @@
 //! The findings about the access of hosts to targets.
 
 use ashlar_api::Finding;
-use ashlar_api::codes::security;
+use ashlar_api::codes::{data, security};
 use ashlar_state::{Host, State, TlsPolicy};
 
 use crate::service::Live;
@@ -17,6 +17,15 @@ pub(super) fn targets_without_hosts(state: &State, live: &Live) -> Vec<Finding> 
         }
     }
     findings
+}
+
+/// Returns a finding for each share that has not worked since the failure of a server.
+pub(super) fn failed_shares(state: &State) -> impl Iterator<Item = Finding> {
+    state.exports().shares().iter().filter_map(|(id, share)| {
+        let (volume, host) = (&state.catalog().volumes().get(id)?.name, share.failed_server.as_ref()?);
+        let cause = format!("Host {host} has failed to serve share {volume}, and no other member serves it.");
+        Some(Finding::new(&data::SHARE_NOT_SERVED, volume, cause).parameter("host", host))
+    })
 }
 
 /// Returns the ways in which the secrets of `host` can be bypassed, and the obstacles to its access.

@@ -17,6 +17,7 @@ pub(in crate::service) fn upkeep_findings(state: &State, live: &Live) -> Vec<Fin
     let mut findings = recovery_findings(state);
     if !state.history().is_recovering() {
         findings.extend(access::targets_without_hosts(state, live));
+        findings.extend(access::failed_shares(state));
         findings.extend(state.exports().hosts().values().flat_map(|host| host_findings(state, host)));
         findings.extend(keys::master_key_findings(state));
         findings.extend(keys::rotation_findings(state));
