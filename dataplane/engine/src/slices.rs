@@ -3,7 +3,7 @@
 //! A collection may change between two slices. A walk visits each item that exists throughout exactly once.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::{Bound, RangeInclusive};
 use std::rc::Rc;
 
@@ -41,11 +41,6 @@ pub(crate) async fn walk<I, T>(
 /// Returns the range of the keys that follow `key`, or of all keys.
 pub(crate) fn after<K>(key: Option<K>) -> (Bound<K>, Bound<K>) {
     (key.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
-}
-
-/// Returns up to `count` keys of `map` that follow `key`.
-pub(crate) fn keys_after<K: Ord + Copy, V>(map: &BTreeMap<K, V>, key: Option<&K>, count: usize) -> Vec<K> {
-    map.range(after(key.copied())).map(|(key, _)| *key).take(count).collect()
 }
 
 /// Ends the step if item `at` of a loop begins a new slice.

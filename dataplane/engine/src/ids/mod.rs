@@ -2,6 +2,7 @@
 
 mod class;
 mod secret;
+mod segment_map;
 mod store_set;
 
 use std::fmt;
@@ -9,6 +10,7 @@ use std::ops::RangeInclusive;
 
 pub use class::DeviceClass;
 pub use secret::{ChecksumSeed, SecretGenerator, SegmentSecret, TAG_BYTES, Tag, TagKey, TagPurpose};
+pub(crate) use segment_map::SegmentMap;
 pub use store_set::{REPLICAS_MAX, STORES_MAX, StoreSet};
 
 /// The unit of mapping and checksum, in bytes.

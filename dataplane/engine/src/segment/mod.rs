@@ -29,7 +29,7 @@ mod unseen;
 mod writer;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -50,8 +50,8 @@ use crate::chunks::{
 use crate::encryption::LaneCipher;
 use crate::format::chunk_list::ChunkList;
 use crate::ids::{
-    ChunkId, CreationNumber, LaneId, REPLICAS_MAX, SecretGenerator, SegmentId, SegmentKind, SegmentSecret,
-    StoreSet,
+    ChunkId, CreationNumber, LaneId, REPLICAS_MAX, SecretGenerator, SegmentId, SegmentKind, SegmentMap,
+    SegmentSecret, StoreSet,
 };
 use crate::layout::Layout;
 use crate::slices::{self, ChangedRanges, SLICE_ITEMS, SegmentRange};
@@ -117,7 +117,7 @@ struct Inner<C: Chunks> {
 
     /// The segments of which a chunk is being created, and so is not listed yet, each with the stores concerned.
     creating: RefCell<Vec<(SegmentId, StoreSet)>>,
-    registry: RefCell<BTreeMap<SegmentId, SegmentEntry<C::Chunk>>>,
+    registry: RefCell<SegmentMap<SegmentEntry<C::Chunk>>>,
     /// The number of registered segments that have a replica or a fallback.
     count: Cell<usize>,
     changed_ranges: ChangedRanges,
@@ -448,8 +448,10 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns what `select` makes of the registered segments, which it gets in ascending order and in slices.
     pub(crate) async fn select<T>(&self, mut select: impl FnMut(SegmentId) -> Option<T>) -> Vec<T> {
-        let following =
-            |last: Option<&_>, count| slices::keys_after(&self.inner.registry.borrow(), last, count);
+        let following = |last: Option<&SegmentId>, count| {
+            let registry = self.inner.registry.borrow();
+            registry.range(slices::after(last.copied())).map(|(segment, _)| segment).take(count).collect()
+        };
         slices::walk(self.slice_items(), &following, &mut |segment| select(*segment)).await
     }
 
@@ -460,7 +462,7 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the registered segments in `range`.
     pub(crate) fn in_range(&self, range: SegmentRange) -> Vec<SegmentId> {
-        self.inner.registry.borrow().range(range.ids()).map(|(segment, _)| *segment).collect()
+        self.inner.registry.borrow().range(range.ids()).map(|(segment, _)| segment).collect()
     }
 
     /// Returns the ranges in which replicas or stripes have changed since the last call.
@@ -489,7 +491,7 @@ impl<C: Chunks> Segments<C> {
         self.inner.stores.clear_dependents();
         let (registry, stripes) = (self.inner.registry.take(), self.inner.stripes.clear());
         async move {
-            slices::drain(registry).await;
+            slices::drain(registry.into_values()).await;
             stripes.await;
         }
     }

@@ -259,7 +259,7 @@ impl<C: Chunks> Segments<C> {
     pub(crate) fn may_drop_surplus(&self, segment: SegmentId) -> bool {
         !self.surplus_of(segment).is_empty()
             && self.placed_replicas(segment).includes(self.copyset_of(segment))
-            && self.inner.registry.borrow()[&segment].length.is_some()
+            && self.inner.registry.borrow().get(&segment).is_some_and(|entry| entry.length.is_some())
     }
 
     /// Takes the `surplus` stores off the list of `segment`. The sweep deletes their chunks once that list is committed.

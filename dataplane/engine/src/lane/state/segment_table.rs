@@ -15,7 +15,7 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use crate::format::translation::{Run, Runs, Target, Targets};
-use crate::ids::{Birth, SegmentId, SegmentKind};
+use crate::ids::{Birth, SegmentId, SegmentKind, SegmentMap};
 use crate::lane::state::reflink_counts::{Change, ReflinkCounts};
 use crate::lane::state::translations::Translations;
 use crate::map::{Address, Entry};
@@ -70,7 +70,7 @@ impl Segment {
 /// All segments of a lane.
 #[derive(Default)]
 pub struct Table {
-    segments: BTreeMap<SegmentId, Segment>,
+    segments: SegmentMap<Segment>,
     /// For each relocation target, the source segments whose data it stores.
     sources: BTreeMap<SegmentId, SmallVec<SegmentId, 4>>,
     translations: Translations,
@@ -183,13 +183,13 @@ impl Table {
 
     /// Returns the number of entries.
     #[must_use]
-    pub fn len(&self) -> usize {
+    pub const fn len(&self) -> usize {
         self.segments.len()
     }
 
     /// Returns the segments whose chunks store no live data, in ascending order.
     pub fn emptied(&self) -> impl Iterator<Item = (SegmentId, &Segment)> {
-        self.emptied.iter().map(|id| (*id, &self.segments[id]))
+        self.emptied.iter().map(|id| (*id, self.get(*id).expect("an emptied segment is in the table")))
     }
 
     /// Returns up to `count` segments after `last` that neither have nor store live data, in ascending order.
@@ -205,12 +205,12 @@ impl Table {
 
     /// Returns the segments after `last`, in ascending order.
     pub fn after(&self, last: Option<SegmentId>) -> impl Iterator<Item = (SegmentId, &Segment)> {
-        self.segments.range(slices::after(last)).map(|(id, segment)| (*id, segment))
+        self.segments.range(slices::after(last))
     }
 
     /// Returns the segments in `range`, in ascending order.
     pub(crate) fn in_range(&self, range: SegmentRange) -> impl Iterator<Item = (SegmentId, &Segment)> {
-        self.segments.range(range.ids()).map(|(id, segment)| (*id, segment))
+        self.segments.range(range.ids())
     }
 
     /// Returns the ranges in which more than live counts has changed since the last call.
@@ -220,7 +220,7 @@ impl Table {
 
     /// Frees the memory in slices.
     pub async fn drain(self) {
-        slices::drain(self.segments).await;
+        slices::drain(self.segments.into_values()).await;
         slices::drain(self.sources).await;
         self.translations.drain().await;
     }
