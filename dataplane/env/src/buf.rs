@@ -244,8 +244,8 @@ impl Pool {
     }
 
     fn take(&self, class: usize, reserved: impl Fn(usize) -> usize) -> Option<Arc<Chunk>> {
-        self.classes.iter().enumerate().skip(class).find_map(|(at, class)| {
-            let reserved = reserved(at);
+        (class..CLASS_BYTES.len()).find_map(|at| {
+            let (class, reserved) = (&self.classes[at], reserved(at));
             let borrowed =
                 self.parent.as_ref().and_then(|parent| class.add(reserved, || parent.classes[at].pop(0)));
             borrowed

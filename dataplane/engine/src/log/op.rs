@@ -11,7 +11,9 @@ use crate::ids::{GRANULE_BYTES, SegmentId};
 use crate::segment::ReplicaError;
 
 use crate::format::applied::AppliedOp;
-use crate::format::record::{BlockChecksum, DATA_BLOCKS_MAX, PAYLOAD_BYTES_MAX, is_range, stored_bytes};
+use crate::format::record::{
+    BlockChecksum, CHECKSUM_BYTES, DATA_BLOCKS_MAX, EXTENT_BYTES, PAYLOAD_BYTES_MAX, is_range, stored_bytes,
+};
 
 /// The blocks of a volume that the blocks of a write go to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,6 +140,28 @@ impl Op {
     /// Returns true if the operation consumes space and must be rejected when the pool is full.
     pub(super) fn takes_space(&self) -> bool {
         matches!(self, Self::Data { payload, control, .. } if !payload.is_empty() || control.is_some())
+    }
+}
+
+/// The bytes that an operation adds to a record.
+#[derive(Clone, Copy, Default)]
+pub(super) struct OpSize {
+    pub header: usize,
+    pub payload: usize,
+}
+
+impl OpSize {
+    /// Returns the size of `op`, which must [be valid](Op::is_valid). This visits each of its blocks.
+    pub fn of(op: &Op) -> Self {
+        let (header, data_bytes) = match op {
+            Op::Data { blocks, checksums, payload, control, .. } => {
+                let data = checksums.iter().filter(|checksum| !checksum.is_hole()).count();
+                let extents = runs(blocks, checksums).count() + usize::from(control.is_some());
+                (extents * EXTENT_BYTES + data * CHECKSUM_BYTES, payload.len())
+            }
+            _ => (EXTENT_BYTES, 0),
+        };
+        Self { header, payload: data_bytes + op.control_bytes() }
     }
 }
 

@@ -12,13 +12,13 @@ use crate::chunks::{Chunks, Reserve};
 use crate::ids::StoreSet;
 
 use super::assemble::RecordBuffers;
-use super::op::{BlockNumbers, LogError, Op, Sink, runs};
+use super::op::{BlockNumbers, LogError, Op, OpSize, Sink, runs};
 use super::state::{InFlight, Item, Preallocated, Proof, Queued, State};
 use super::writer::{Completion, ReplicaAppend, Shared};
 use crate::format::lane_record::Root;
 use crate::format::record::{
-    BlockChecksum, CHECKSUM_BYTES, EXTENT_BYTES, Extent, FIXED_BYTES, HEADER_BYTES_MAX, Header,
-    PAYLOAD_BYTES_MAX, control_checksum, encode_header,
+    BlockChecksum, EXTENT_BYTES, Extent, FIXED_BYTES, HEADER_BYTES_MAX, Header, PAYLOAD_BYTES_MAX,
+    control_checksum, encode_header,
 };
 use crate::ids::TagKey;
 
@@ -76,16 +76,9 @@ impl Size {
         Self { copy: header_bytes, ..self }
     }
 
-    pub fn plus(self, op: &Op) -> Self {
-        let (header, data_bytes) = match op {
-            Op::Data { blocks, checksums, payload, control, .. } => {
-                let data = checksums.iter().filter(|checksum| !checksum.is_hole()).count();
-                let extents = runs(blocks, checksums).count() + usize::from(control.is_some());
-                (extents * EXTENT_BYTES + data * CHECKSUM_BYTES, payload.len())
-            }
-            _ => (EXTENT_BYTES, 0),
-        };
-        Self { header: self.header + header, payload: self.payload + data_bytes + op.control_bytes(), ..self }
+    #[inline]
+    pub const fn plus(self, op: OpSize) -> Self {
+        Self { header: self.header + op.header, payload: self.payload + op.payload, ..self }
     }
 
     #[inline]
@@ -112,10 +105,9 @@ impl Size {
 }
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
-    /// Returns true if `op` is valid and fits into an empty segment.
-    pub fn fits(&self, op: &Op) -> bool {
-        op.is_valid()
-            && Size::EMPTY.plus(op).after(Size::NEXT.header).claim(self.align) <= self.limit as usize
+    /// Returns true if an operation of `size` fits into an empty segment.
+    pub fn fits(&self, size: OpSize) -> bool {
+        Size::EMPTY.plus(size).after(Size::NEXT.header).claim(self.align) <= self.limit as usize
     }
 
     /// Sends as many records as possible. Returns true if it made progress.
@@ -194,14 +186,14 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                     return Step::Marker(root, request);
                 }
             }
-            Item::Op(op) if op.takes_space() && state.full => {
+            Item::Op(op, _) if op.takes_space() && state.full => {
                 // Wait for the allocation in flight, or a caller that has just freed space would keep
                 // failing.
                 let is_allocating = matches!(state.preallocated, Preallocated::Creating(_));
                 return if is_allocating { Step::Wait } else { reject(&mut state) };
             }
-            Item::Op(op) => {
-                let size = Size::EMPTY.plus(op);
+            Item::Op(_, size) => {
+                let size = Size::EMPTY.plus(*size);
                 let (segment_room, tail_room) = self.room_bytes(&state);
                 if size.total(self.align) > tail_room {
                     return Step::Wait;
@@ -251,8 +243,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     fn collect(&self, state: &mut State<C::Chunk>, remaining_bytes: usize) -> Vec<Queued> {
         let mut batch = state.batch();
         let mut size = Size::EMPTY.after(state.headers.before(state.sequence).len());
-        while let Some(Queued { item: Item::Op(op), .. }) = state.queue.front() {
-            let with = size.plus(op);
+        while let Some(Queued { item: Item::Op(op, op_size), .. }) = state.queue.front() {
+            let with = size.plus(*op_size);
             let joins = || {
                 with.is_record()
                     && with.after(0).total(self.align) <= self.config.record_bytes_max
@@ -279,8 +271,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let state = &mut *state;
         let logged = ops.iter().filter_map(Queued::op);
         let (sequence, offset) = (state.sequence, state.current.end);
-        let mut size =
-            logged.clone().fold(Size::EMPTY, Size::plus).after(state.headers.before(sequence).len());
+        let mut size = ops
+            .iter()
+            .map(Queued::size)
+            .fold(Size::EMPTY, Size::plus)
+            .after(state.headers.before(sequence).len());
         if let Some(own) = own {
             size.header += own.header_bytes();
             // The tail of a switch can fill a small segment so far that only a bare *next* record fits.
@@ -402,7 +397,7 @@ fn start<K: Clone, F: Future<Output = Completion>>(
 fn reject<K>(state: &mut State<K>) -> Step {
     let mut rejected = state.batch();
     rejected.extend(state.queue.pop_front());
-    let takes_space = |queued: &mut Queued| matches!(&queued.item, Item::Op(op) if op.takes_space());
+    let takes_space = |queued: &mut Queued| matches!(&queued.item, Item::Op(op, _) if op.takes_space());
     while let Some(next) = state.queue.pop_front_if(takes_space) {
         rejected.push(next);
     }

@@ -13,14 +13,14 @@ use crate::segment::{ReplicaError, Replicas};
 
 use super::assemble::Assembler;
 use super::latency::Latencies;
-use super::op::{LogError, Op};
+use super::op::{LogError, Op, OpSize};
 use super::postponed::PostponedTail;
 use crate::format::applied::Position;
 use crate::format::lane_record::{LaneRecord, Root};
 
 /// An entry of the log's queue.
 pub(super) enum Item {
-    Op(Op),
+    Op(Op, OpSize),
     /// A request to start a new segment.
     Roll,
     /// The marker of a checkpoint.
@@ -36,9 +36,14 @@ impl Queued {
     /// Returns the operation, unless this is a request to the log itself.
     pub const fn op(&self) -> Option<&Op> {
         match &self.item {
-            Item::Op(op) => Some(op),
+            Item::Op(op, _) => Some(op),
             Item::Roll | Item::Marker(_) => None,
         }
+    }
+
+    /// Returns the size of the operation, or zero for a request to the log itself.
+    pub fn size(&self) -> OpSize {
+        if let Item::Op(_, size) = self.item { size } else { OpSize::default() }
     }
 }
 

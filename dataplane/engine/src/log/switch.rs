@@ -18,7 +18,7 @@ use ashlar_env::join::join;
 
 use super::apply::each_applied;
 use super::assemble::{Assembler, RecordBuffers};
-use super::op::Op;
+use super::op::{Op, OpSize};
 use super::send::{Size, extents};
 use super::state::OpenSegment;
 use crate::chunks::{Chunk, Chunks, Reserve, StoreError};
@@ -208,7 +208,7 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
             let mut payload_at = offset + size.payload_at(align) as u32;
             for op in ops {
                 run.places.push((sequence, payload_at));
-                payload_at += Size::EMPTY.plus(op).payload as u32;
+                payload_at += OpSize::of(op).payload as u32;
             }
             run.open.end += size.total(align) as u32;
             run.end = Position { segment, offset: run.open.end, sequence: sequence + 1, previous: link };
@@ -231,9 +231,9 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
     fn batches(&self) -> Vec<(&[Op], Size)> {
         let mut batches: Vec<(&[Op], Size)> = Vec::new();
         for (at, op) in self.tail.iter().enumerate() {
-            match batches.last_mut().filter(|(_, size)| size.plus(op).is_record()) {
-                Some(last) => *last = (&self.tail[at - last.0.len()..=at], last.1.plus(op)),
-                None => batches.push((&self.tail[at..=at], Size::EMPTY.plus(op))),
+            match batches.last_mut().filter(|(_, size)| size.plus(OpSize::of(op)).is_record()) {
+                Some(last) => *last = (&self.tail[at - last.0.len()..=at], last.1.plus(OpSize::of(op))),
+                None => batches.push((&self.tail[at..=at], Size::EMPTY.plus(OpSize::of(op)))),
             }
         }
         batches

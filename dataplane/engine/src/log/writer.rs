@@ -17,7 +17,7 @@ use crate::segment::{ByLocality, Replica, Segments};
 use super::assemble::{Assembler, RecordBuffers};
 use super::config::LogConfig;
 use super::coordinator::Coordinator;
-use super::op::{LogError, Op, Sink};
+use super::op::{LogError, Op, OpSize, Sink};
 use super::postponed::PostponedTail;
 use super::recover::Recovered;
 use super::state::{Headers, Item, OpenSegment, Preallocated, Proof, Queued, State};
@@ -227,8 +227,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// that has failed, unless it was reported to [`Sink::in_doubt`].
     pub fn append(&self, op: Op) -> Append {
         let shared = &self.handle.0;
-        let rejected = (!shared.fits(&op)).then_some(LogError::Invalid);
-        shared.queue(Item::Op(op), rejected)
+        let size = op.is_valid().then(|| OpSize::of(&op)).filter(|size| shared.fits(*size));
+        shared.queue(Item::Op(op, size.unwrap_or_default()), size.is_none().then_some(LogError::Invalid))
     }
 
     /// Starts a new segment: nothing appended after this call goes into the current one. Completes when the
@@ -344,7 +344,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     pub(crate) fn has_pending_control(&self) -> bool {
         let state = self.handle.0.state.borrow();
         let mut pending = state.waiting().chain(state.in_flight.iter().flat_map(|record| &record.ops));
-        pending.any(|queued| matches!(queued.item, Item::Op(Op::Control(_))))
+        pending.any(|queued| matches!(queued.item, Item::Op(Op::Control(_), _)))
     }
 
     /// Returns the number of operations that are queued or in flight.

@@ -58,7 +58,9 @@ impl Children {
 
     /// Returns the position of child `at` in `slots`, or else the position at which to insert it.
     fn position(&self, at: usize) -> Result<usize, usize> {
-        if self.slots.len() == self.fanout { Ok(at) } else { self.indexes.binary_search(&(at as u16)) }
+        // The children of a root are usually the first few, because a volume is smaller than the span of its tree.
+        let is_in_place = self.slots.len() == self.fanout || self.indexes.get(at) == Some(&(at as u16));
+        if is_in_place { Ok(at) } else { self.indexes.binary_search(&(at as u16)) }
     }
 }
 

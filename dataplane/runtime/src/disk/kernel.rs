@@ -4,7 +4,7 @@ use std::fs::File;
 use std::future::Future;
 use std::ops::Deref;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -278,9 +278,9 @@ impl KernelDisk {
     }
 
     /// Writes synchronously to a memory-backed file. On false, the caller retries through the ring, which
-    /// reports the error.
+    /// reports the error, or completes a short write.
     fn write_now(&self, start: u64, data: &[u8]) -> bool {
-        self.shared.is_memory && self.shared.file.write_all_at(data, start).is_ok()
+        self.shared.is_memory && rustix::io::pwrite(&self.shared.file, data, start) == Ok(data.len())
     }
 
     fn begin_write(&self, start: u64, data: Buf, durability: Durability) -> Transfer<()> {
@@ -424,7 +424,7 @@ impl Disk for KernelDisk {
         let shared = &self.shared;
         shared.is_memory
             && shared.check_range(start, out.len() as u64).is_ok()
-            && shared.file.read_exact_at(out, start).is_ok()
+            && rustix::io::pread(&shared.file, &mut *out, start) == Ok(out.len())
     }
 
     fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {

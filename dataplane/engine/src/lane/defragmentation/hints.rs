@@ -19,12 +19,21 @@ const QUEUED_RANGES_MAX: usize = 4096;
 /// A volume, and the first block of one of its ranges.
 pub(super) type RangeId = (VolumeNumber, u64);
 
+/// The recent reads of one range.
+#[derive(Clone, Copy, Default)]
+struct Tracked {
+    id: RangeId,
+    /// A bit for every block that has been read.
+    read: u128,
+    /// The number of bits in `read`. Counting them would take as long as the rest of [`Hints::note`].
+    blocks: u32,
+}
+
 /// The ranges that hosts have scanned.
 pub(super) struct Hints {
     /// The base-2 logarithm of the blocks in a range.
     shift: u32,
-    /// Recently read ranges, each with a bit for every block that has been read.
-    tracked: [(RangeId, u128); TRACKED_RANGES],
+    tracked: [Tracked; TRACKED_RANGES],
     queue: VecDeque<RangeId>,
     /// The contents of `queue`.
     queued: FxHashSet<RangeId>,
@@ -42,15 +51,19 @@ impl Hints {
         while !blocks.is_empty() {
             let number = blocks.start >> self.shift;
             let (first, end) = (number << self.shift, blocks.end.min((number + 1) << self.shift));
-            let (id, read) = &mut self.tracked[(number + u64::from(volume)) as usize % TRACKED_RANGES];
-            if *id != (volume, first) {
-                (*id, *read) = ((volume, first), 0);
+            let (id, count) = ((volume, first), (end - blocks.start) as u32);
+            let tracked = &mut self.tracked[(number + u64::from(volume)) as usize % TRACKED_RANGES];
+            let read = u128::MAX >> (u128::BITS - count) << (blocks.start - first);
+            if tracked.id == id {
+                tracked.blocks += (read & !tracked.read).count_ones();
+                tracked.read |= read;
+            } else {
+                *tracked = Tracked { id, read, blocks: count };
             }
-            *read |= u128::MAX >> (u64::from(u128::BITS) - (end - blocks.start)) << (blocks.start - first);
-            if read.count_ones() * 4 >= 1 << self.shift {
-                *read = 0;
-                if self.queue.len() < QUEUED_RANGES_MAX && self.queued.insert(*id) {
-                    self.queue.push_back(*id);
+            if tracked.blocks * 4 >= 1 << self.shift {
+                (tracked.read, tracked.blocks) = (0, 0);
+                if self.queue.len() < QUEUED_RANGES_MAX && self.queued.insert(id) {
+                    self.queue.push_back(id);
                 }
             }
             blocks.start = end;

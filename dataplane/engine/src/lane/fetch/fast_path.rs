@@ -5,6 +5,8 @@
 
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
+use ashlar_env::buf::MAX_BYTES;
+use smallvec::SmallVec;
 
 use crate::chunks::{Chunk, Chunks};
 use crate::encryption::LaneCipher;
@@ -96,7 +98,7 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
             in_place = (location == Some(address)).then_some(address.segment);
             Some((entry, location))
         };
-        let mut checksums = self.pools.checksums.take();
+        let mut checksums = SmallVec::<u32, { MAX_BYTES / BLOCK_BYTES }>::new();
         // The block that has ended a run begins the next one.
         let (mut at, mut runs, mut ahead) = (0, 0, None);
         while at < blocks.len() {
@@ -126,11 +128,13 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                 }
                 let (segment, offset) = (location.segment, offset(location));
                 let chunk = self.base.segments.first(segment)?;
+                let mut pooled = self.pools.checksums.take();
+                pooled.extend(checksums);
                 return Some(FastRead::Contiguous(DirectRead {
                     segment,
                     chunk,
                     offset,
-                    checksums,
+                    checksums: pooled,
                     skip_checksums,
                 }));
             }

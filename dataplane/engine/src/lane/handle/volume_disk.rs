@@ -71,8 +71,8 @@ impl<E: Env, C: Chunks> VolumeDisk<E, C> {
 
     fn check(&self, start: u64, len: u64) -> Result<(), LaneError> {
         self.lane.0.base.check_owner()?;
-        let block = u64::from(self.block_bytes);
-        let aligned = start.is_multiple_of(block) && len.is_multiple_of(block);
+        // A block size is a power of two.
+        let aligned = (start | len) & u64::from(self.block_bytes - 1) == 0;
         let inside = start.checked_add(len).is_some_and(|end| end <= self.size_bytes());
         if aligned && inside { Ok(()) } else { Err(LaneError::OutOfRange) }
     }
