@@ -10,6 +10,7 @@ use crate::ids::SegmentId;
 use crate::lane::LaneError;
 use crate::lane::batch_stream::Stream;
 use crate::lane::checkpoint::Checkpointer;
+use crate::lane::space::write_throttle::Work;
 use crate::lane::state::VolumeNumber;
 use crate::map::save::{Unsaved, encode, unsaved, unsaved_leaves};
 use crate::map::{Address, Entry, Tree};
@@ -33,15 +34,15 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         for parent in levels.get(1).into_iter().flatten() {
             let leaves = unsaved_leaves(tree.shape(), parent);
             saved.extend(leaves.iter().map(|leaf| leaf.first));
-            self.save_nodes(volume, tree, (0, leaves), stream, &mut bytes).await?;
+            let step = self.throttle.work(1);
+            self.save_nodes(volume, tree, (0, leaves), stream, &mut bytes, &step).await?;
             if saved.len() >= EVICTED_PER_YIELD.min(self.budget.leaves_max()) {
                 self.evict_saved(tree, std::mem::take(&mut saved), stream).await?;
             }
             self.write_interim_if_due(stream).await?;
-            self.throttle.step();
         }
         for nodes in levels.into_iter().enumerate() {
-            self.save_nodes(volume, tree, nodes, stream, &mut bytes).await?;
+            self.save_nodes(volume, tree, nodes, stream, &mut bytes, &self.throttle.work(0)).await?;
         }
         Ok(())
     }
@@ -54,11 +55,12 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         (level, nodes): (usize, Vec<Unsaved>),
         stream: &mut Stream<C>,
         bytes: &mut Vec<u8>,
+        step: &Work<'_>,
     ) -> Result<(), LaneError> {
         for (at, group) in nodes.chunks(MERGED_CONCURRENTLY).enumerate() {
             if level == 0 {
                 self.maps.merge_leaves(volume, tree, group).await?;
-                self.throttle.within_step(at * MERGED_CONCURRENTLY, nodes.len());
+                step.reach(at * MERGED_CONCURRENTLY, nodes.len());
             }
             for unsaved in group {
                 self.save_node(volume, level as u8, unsaved, stream, bytes).await?;

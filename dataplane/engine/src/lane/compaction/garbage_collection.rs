@@ -15,6 +15,7 @@ use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
+use futures_lite::future::zip;
 
 use crate::chunks::Chunks;
 use crate::format::batch::Item;
@@ -33,7 +34,7 @@ use crate::lane::relocations::{Relocations, Streams};
 use crate::lane::segment_reader::SegmentReader;
 use crate::lane::space::budget::Budget;
 use crate::lane::space::watermarks::FreeSpace;
-use crate::lane::space::write_throttle::WriteThrottle;
+use crate::lane::space::write_throttle::{Work, WriteThrottle};
 use crate::lane::{LaneError, RebuildBudget};
 use crate::protocol::GONE;
 use crate::stripe::ShardRef;
@@ -41,17 +42,29 @@ use crate::stripe::ShardRef;
 /// Items processed between yields.
 const ITEMS_PER_YIELD: usize = 32;
 
-/// Write throttle steps per victim, of about equal cost: read, check liveness, verify, relocate.
-const VICTIM_STEPS: usize = 4;
+/// Write throttle steps, of about equal cost, for reading and verifying a victim, for finding its live items, and for
+/// relocating them.
+const READ_STEPS: usize = 2;
+const LIVENESS_STEPS: usize = 1;
+const RELOCATION_STEPS: usize = 2;
+const VICTIM_STEPS: usize = READ_STEPS + LIVENESS_STEPS + RELOCATION_STEPS;
 
 /// Write throttle steps for the checkpoint that ends a round.
 const CHECKPOINT_STEPS: usize = 2;
 
-/// The working state of a compaction round.
-struct Relocation<C: Chunks> {
-    streams: Streams<C>,
-    /// Buffer for the contents of one victim, reused for the next.
+/// A victim that has been read.
+struct Victim {
+    segment: SegmentId,
     bytes: Vec<u8>,
+    /// All of its live items, in storage order. Their checksums have been verified.
+    live: Vec<Item>,
+}
+
+/// Whether the checksums of the items of a segment have been verified while it was read.
+#[derive(PartialEq, Eq)]
+enum Checksums {
+    Verified,
+    Unverified,
 }
 
 /// Relocates the live data of victim segments.
@@ -120,49 +133,68 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         if let Some(budget) = self.space.round_budget(victims.iter().map(gain_bytes).sum()) {
             self.throttle.begin(budget, victims.len() * VICTIM_STEPS + CHECKPOINT_STEPS);
         }
-        let streams = self.relocations.begin_round();
-        let mut relocation = Relocation { streams, bytes: Vec::new() };
-        let moved = self.compact_all(&victims, &mut relocation).await;
+        let mut streams = self.relocations.begin_round();
+        let moved = self.compact_all(&victims, &mut streams).await;
         // Flush even after a victim failed part-way: a checkpoint assumes that all stream data is durable.
         let mut flushed = Ok(());
-        for stream in relocation.streams.iter_mut().flatten() {
+        for stream in streams.iter_mut().flatten() {
             flushed = flushed.and(self.batches.finish_stream(stream).await);
         }
-        self.relocations.end_round(relocation.streams);
+        self.relocations.end_round(streams);
         flushed.and(moved)
     }
 
-    async fn compact_all(
-        &self,
-        victims: &[SegmentId],
-        relocation: &mut Relocation<C>,
-    ) -> Result<bool, LaneError> {
-        let mut moved = false;
-        for (at, victim) in victims.iter().enumerate() {
-            self.throttle.reach(at * VICTIM_STEPS);
-            let reachable = self.base.segments.reachable_chunks(*victim);
-            let live = match self.read_live(*victim, &mut relocation.bytes).await {
-                // Unreadable data stays in place and pins its segment. Continue with the other victims.
-                Err(error) if error.is_data_error() || error == GONE.into() => {
-                    self.findings.exclude(*victim, reachable & self.base.segments.reachable_chunks(*victim));
-                    continue;
-                }
-                live => live?,
-            };
-            // On failure, the relocations completed so far remain valid.
-            self.relocate(*victim, &live, relocation).await?;
-            moved = true;
+    /// Returns true if it emptied a victim. On failure, the relocations completed so far remain valid.
+    async fn compact_all(&self, victims: &[SegmentId], streams: &mut Streams<C>) -> Result<bool, LaneError> {
+        // The buffers are reused, because a segment is large and fresh memory is expensive.
+        let (mut victims, mut spare) = (victims.iter().copied(), Vec::new());
+        let mut next = self.read_next(&mut victims, Vec::new()).await?;
+        let moved = next.is_some();
+        while let Some(victim) = next {
+            if self.throttle.has_delayed() {
+                // Reading occupies this node, and relocating mostly the other replicas. While hosts wait for compaction, doing
+                // both at once is worth the memory of a second victim. Relocating one victim changes no item of another.
+                let reading = self.read_next(&mut victims, spare);
+                let (relocated, read) = zip(self.relocate(&victim, streams), reading).await;
+                (next, spare) = (relocated.and(read)?, victim.bytes);
+            } else {
+                self.relocate(&victim, streams).await?;
+                next = self.read_next(&mut victims, victim.bytes).await?;
+            }
         }
         Ok(moved)
     }
 
-    /// Returns the index of the stream for `item` among `open`. The older the data, the longer it is likely to stay live.
-    fn stream_for(&self, item: &Item, open: &Streams<C>) -> usize {
-        let slots = self.base.segments.slots();
+    /// Reads the first of `victims` that is readable, into the memory of `bytes`.
+    async fn read_next(
+        &self,
+        victims: &mut impl Iterator<Item = SegmentId>,
+        mut bytes: Vec<u8>,
+    ) -> Result<Option<Victim>, LaneError> {
+        for segment in victims {
+            let reachable = self.base.segments.reachable_chunks(segment);
+            match self.read_live(segment, &mut bytes).await {
+                // Unreadable data stays in place and pins its segment. Continue with the other victims.
+                Err(error) if error.is_data_error() || error == GONE.into() => {
+                    self.findings.exclude(segment, reachable & self.base.segments.reachable_chunks(segment));
+                    drop(self.throttle.work(RELOCATION_STEPS));
+                }
+                live => return Ok(Some(Victim { segment, live: live?, bytes })),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the age class of `item` on stores of `slots`. The older the data, the longer it is likely to stay live.
+    fn age_class(&self, item: &Item, slots: u32) -> usize {
         let streams = (slots / self.base.config.slots_per_stream.max(1)) as usize;
         let age = self.base.segments.next_number() - item.address.segment.0;
         let by_age = usize::from(age > u64::from(slots) / 2) + usize::from(age > u64::from(slots) * 2);
-        let wanted = by_age.min(streams).min(RELOCATION_STREAMS_MAX - 1);
+        by_age.min(streams).min(RELOCATION_STREAMS_MAX - 1)
+    }
+
+    /// Returns the index of the stream among `open` for the age class `wanted`.
+    fn stream_for(&self, wanted: usize, open: &Streams<C>) -> usize {
         // A stream stays open after the round. With one stream, a round frees at least as many slots as it takes. Each further
         // stream could keep a slot of the reserve for good, and all lanes of a device share that reserve.
         if open[wanted].is_none() && self.space.free_bytes() == 0 {
@@ -174,36 +206,36 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
     /// Reads `victim` into `bytes` and returns its live items, with checksums verified. Skips the read if the
     /// segment has no live data.
     async fn read_live(&self, victim: SegmentId, bytes: &mut Vec<u8>) -> Result<Vec<Item>, LaneError> {
+        let (reading, liveness) = (self.throttle.work(READ_STEPS), self.throttle.work(LIVENESS_STEPS));
         if self.base.state().table().live_in(victim) == 0 {
             return Ok(Vec::new());
         }
-        self.read_segment(victim, bytes).await?;
-        self.throttle.step();
+        let checksums = self.read_segment(victim, bytes, &reading).await?;
         let items = self.segment_reader.parse_items(victim, bytes)?;
-        let live = self.live_items(victim, &items).await?;
-        self.throttle.step();
-        self.verify_live_items(victim, &live, bytes).await?;
-        self.throttle.step();
+        let live = self.live_items(victim, &items, liveness).await?;
+        if checksums == Checksums::Unverified {
+            self.verify_live_items(victim, &live, bytes, &reading).await?;
+        }
         Ok(live)
     }
 
-    /// Relocates `live`, which must be all live items of `victim`, and queues the victim for deletion.
-    async fn relocate(
-        &self,
-        victim: SegmentId,
-        live: &[Item],
-        relocation: &mut Relocation<C>,
-    ) -> Result<(), LaneError> {
-        let Relocation { streams, bytes } = relocation;
+    /// Relocates the live items of a victim, and queues the victim for deletion.
+    async fn relocate(&self, victim: &Victim, streams: &mut Streams<C>) -> Result<(), LaneError> {
+        let (Victim { segment: victim, bytes, live }, work) = (victim, self.throttle.work(RELOCATION_STEPS));
+        // The state of all stores takes longer to collect than an item takes to copy, so it is not asked for each item.
+        let (victim, slots) = (*victim, self.base.segments.slots());
+        let mut stream_of_class = [None; RELOCATION_STREAMS_MAX];
         let mut moves: BTreeMap<SegmentId, Vec<Run>> = BTreeMap::new();
         for (at, item) in live.iter().enumerate() {
             if at % ITEMS_PER_YIELD == 0 {
-                self.throttle.within_step(at, live.len());
+                work.reach(at, live.len());
                 yield_now().await;
             }
             let start = item.position as usize * GRANULE_BYTES;
             let stored = &bytes[start..start + usize::from(item.granules) * GRANULE_BYTES];
-            let stream = &mut streams[self.stream_for(item, streams)];
+            let class = self.age_class(item, slots);
+            let stream =
+                &mut streams[*stream_of_class[class].get_or_insert_with(|| self.stream_for(class, streams))];
             if stream.is_none() {
                 *stream = Some(self.batches.open_stream(SegmentKind::Relocated).await?);
             }
@@ -234,16 +266,17 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         Ok(())
     }
 
-    /// Verifies the checksums of the items `live` of `victim`. Runs before any of them is relocated.
+    /// Verifies the checksums of the items `live` of `victim`. That is the second half of `reading`.
     async fn verify_live_items(
         &self,
         victim: SegmentId,
         live: &[Item],
         bytes: &[u8],
+        reading: &Work<'_>,
     ) -> Result<(), LaneError> {
         for (at, item) in live.iter().enumerate() {
             if at % ITEMS_PER_YIELD == 0 {
-                self.throttle.within_step(at, live.len());
+                reading.reach(live.len() + at, 2 * live.len());
                 yield_now().await;
             }
             let start = item.position as usize * GRANULE_BYTES;
@@ -259,7 +292,12 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
     }
 
     /// Returns the `items` of `victim` that some version still references, in storage order.
-    async fn live_items(&self, victim: SegmentId, items: &[Item]) -> Result<Vec<Item>, LaneError> {
+    async fn live_items(
+        &self,
+        victim: SegmentId,
+        items: &[Item],
+        work: Work<'_>,
+    ) -> Result<Vec<Item>, LaneError> {
         // In this order, each map page is read once. Of two copies of a block, the first suffices.
         let mut sorted: Vec<_> = items.iter().collect();
         sorted.sort_by_key(|item| (item.volume, item.block, item.address));
@@ -267,7 +305,7 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         sorted.dedup_by(|next, last| !is_direct && next.address == last.address);
         let (mut live, mut versions, count) = (Vec::new(), Versions::new(), self.maps.prefetch_items());
         for (at, group) in sorted.chunks(count).enumerate() {
-            self.throttle.within_step(at * count, sorted.len());
+            work.reach(at * count, sorted.len());
             let uncertain: Vec<_> = {
                 let state = self.base.state();
                 group.iter().copied().filter(|item| !state.is_dead(victim, item)).collect()
@@ -283,20 +321,32 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
     }
 
     /// Reads an entire segment into `bytes`; for an unsealed segment, its full capacity.
-    ///
-    /// The caller reuses `bytes`, because a segment is large and fresh memory is expensive.
-    async fn read_segment(&self, segment: SegmentId, bytes: &mut Vec<u8>) -> Result<(), LaneError> {
+    async fn read_segment(
+        &self,
+        segment: SegmentId,
+        bytes: &mut Vec<u8>,
+        reading: &Work<'_>,
+    ) -> Result<Checksums, LaneError> {
         let segments = &self.base.segments;
         let sealed = self.base.state().table().get(segment).and_then(|segment| segment.sealed);
         let len = sealed.unwrap_or_else(|| segments.segment_bytes()) as usize;
-        let verified = match segments.stripes().of(segment) {
-            Some(shard) => self.read_encoded_segment(segment, &shard).await,
-            None => self.segment_reader.read_from_any_replica(segment, bytes).await,
+        // Segments differ a little in length, and growing the buffer for the next one would copy it.
+        if bytes.capacity() < len {
+            *bytes = Vec::with_capacity(segments.segment_bytes() as usize);
+        }
+        let progress = |done| reading.reach(done, len);
+        let (intact, checksums) = match segments.stripes().of(segment) {
+            // A shard has one checksum, which says nothing about the blocks from which it was encoded.
+            Some(shard) => (self.read_encoded_segment(segment, &shard).await, Checksums::Unverified),
+            None => (
+                self.segment_reader.read_from_any_replica(segment, bytes, &progress).await,
+                Checksums::Verified,
+            ),
         };
-        if let Some(verified) = verified {
-            *bytes = verified;
+        if let Some(intact) = intact {
+            *bytes = intact;
             bytes.truncate(len);
-            return Ok(());
+            return Ok(checksums);
         }
         bytes.truncate(len);
         bytes.reserve_exact(len - bytes.len());
@@ -309,10 +359,10 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
                 let piece = self.pools.device().alloc(out.len()).await;
                 out.copy_from_slice(&segments.read(segment, start as u32, piece).await?);
             }
-            self.throttle.within_step(end, len);
+            reading.reach(end, 2 * len);
             yield_now().await;
         }
-        Ok(())
+        Ok(Checksums::Unverified)
     }
 
     /// Returns the plaintext of the data shard of `segment`, if it can be verified.

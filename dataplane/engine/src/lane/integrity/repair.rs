@@ -258,7 +258,7 @@ impl<E: Env, C: Chunks> Repair<E, C> {
     pub(super) async fn rebuild_replica(&self, what: MissingReplica) -> Result<bool, LaneError> {
         let segments = &self.base.segments;
         let MissingReplica { segment, kind, len, store_number } = what;
-        let mut bytes = self.segment_reader.assemble(segment, kind, len, false, Vec::new()).await;
+        let mut bytes = self.segment_reader.assemble(segment, kind, len, false, Vec::new(), &drop).await;
         // Replacing one damaged replica by another would gain nothing, unless a surplus replica is about to be dropped.
         let must_move =
             !segments.placed_replicas(segment).contains(store_number) || segments.may_drop_surplus(segment);

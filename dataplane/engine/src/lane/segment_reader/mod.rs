@@ -55,18 +55,19 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
 
     /// Reads a sealed, replicated segment, taking each record or batch from a replica in which it is intact.
     /// Replicas with corrupt parts are marked as suspect. Returns `None` if the segment cannot be assembled. It may take
-    /// the memory of `spare`.
+    /// the memory of `spare`. `progress` gets the number of bytes that have been verified so far.
     pub(crate) async fn read_from_any_replica(
         &self,
         segment: SegmentId,
         spare: &mut Vec<u8>,
+        progress: &dyn Fn(usize),
     ) -> Option<Vec<u8>> {
         if !self.base.segments.is_replicated() {
             return None;
         }
         let (kind, len) =
             self.base.sealed_at(segment).filter(|(kind, _)| *kind != SegmentKind::Checkpoint)?;
-        self.assemble(segment, kind, len, true, std::mem::take(spare)).await
+        self.assemble(segment, kind, len, true, std::mem::take(spare), progress).await
     }
 
     /// Assembles a sealed segment from the intact records or batches of its replicas and fallbacks. Returns `None` if one
@@ -79,6 +80,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         len: u32,
         suspects: bool,
         mut bytes: Vec<u8>,
+        progress: &dyn Fn(usize),
     ) -> Option<Vec<u8>> {
         let secret = self.base.segments.secret(segment)?;
         bytes.clear();
@@ -110,6 +112,7 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
             if bytes.len() == at {
                 return None;
             }
+            progress(bytes.len());
         }
         Some(bytes)
     }

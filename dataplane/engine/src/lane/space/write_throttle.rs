@@ -11,6 +11,9 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
+/// The progress of a round is counted in this many units per step.
+const STEP_UNITS: u64 = 1 << 16;
+
 /// The write throttle of a lane.
 pub struct WriteThrottle {
     /// The allowance at the start of a round, and the minimum increment of the budget.
@@ -21,16 +24,42 @@ pub struct WriteThrottle {
     bound: Cell<Option<u64>>,
     /// The value of `logged` at the start of the round, and the round's budget in bytes.
     begun: Cell<(u64, u64)>,
-    /// Completed and total steps of the round.
-    steps: Cell<(u64, u64)>,
+    /// The completed and the total work of the round, in [`STEP_UNITS`] per step.
+    progress: Cell<(u64, u64)>,
+    /// True if a writer has had to wait in this round.
+    has_delayed: Cell<bool>,
     /// Waiting writers, keyed by the value of `logged` at their arrival.
     waiting: RefCell<BTreeMap<u64, Waker>>,
 }
 
+/// Some steps of a round. Several may be in progress at once. They count as complete when this is dropped.
+pub struct Work<'a> {
+    throttle: &'a WriteThrottle,
+    units: u64,
+    reported_units: Cell<u64>,
+}
+
+impl Work<'_> {
+    /// Reports that the fraction `part / of` of this work is complete.
+    pub fn reach(&self, part: usize, of: usize) {
+        let (before, done) = (self.reported_units.get(), self.units * part.min(of) as u64 / of.max(1) as u64);
+        if done > before {
+            self.reported_units.set(done);
+            self.throttle.advance(done - before);
+        }
+    }
+}
+
+impl Drop for Work<'_> {
+    fn drop(&mut self) {
+        self.reach(1, 1);
+    }
+}
+
 impl WriteThrottle {
     pub fn new(burst_bytes: u64) -> Self {
-        let (logged, bound, begun, steps, waiting) = Default::default();
-        Self { burst_bytes, logged, bound, begun, steps, waiting }
+        let (logged, bound, begun, progress, has_delayed, waiting) = Default::default();
+        Self { burst_bytes, logged, bound, begun, progress, has_delayed, waiting }
     }
 
     /// Waits until `bytes` more may be logged. Writers are admitted in FIFO order.
@@ -41,6 +70,7 @@ impl WriteThrottle {
             if self.bound.get().is_none_or(|bound| at < bound) {
                 return Poll::Ready(());
             }
+            self.has_delayed.set(true);
             self.waiting.borrow_mut().insert(at, cx.waker().clone());
             Poll::Pending
         })
@@ -51,7 +81,7 @@ impl WriteThrottle {
     pub fn begin(&self, free: u64, steps: usize) {
         let from = self.logged.get();
         self.begun.set((from, free));
-        self.steps.set((0, steps as u64));
+        self.progress.set((0, steps as u64 * STEP_UNITS));
         self.bound.set(Some(from.saturating_add(self.burst_bytes)));
         self.wake();
     }
@@ -66,22 +96,21 @@ impl WriteThrottle {
         is_standalone
     }
 
-    /// Sets the number of completed steps to `done`.
-    pub fn reach(&self, done: usize) {
-        self.steps.set((done as u64, self.steps.get().1));
-        self.within_step(0, 1);
+    /// Begins `steps` of the steps of the round.
+    pub fn work(&self, steps: usize) -> Work<'_> {
+        Work { throttle: self, units: steps as u64 * STEP_UNITS, reported_units: Cell::new(0) }
     }
 
-    /// Completes one step.
-    pub fn step(&self) {
-        self.reach(self.steps.get().0 as usize + 1);
+    /// Returns true if a writer has had to wait in this round.
+    pub fn has_delayed(&self) -> bool {
+        self.has_delayed.get()
     }
 
-    /// Reports that the fraction `part / of` of the current step is complete.
-    pub fn within_step(&self, part: usize, of: usize) {
+    fn advance(&self, units: u64) {
         let Some(before) = self.bound.get() else { return };
-        let ((from, free), (done, all)) = (self.begun.get(), self.steps.get());
-        let (done, all) = (done * of as u64 + part as u64, all * of as u64);
+        let ((from, free), (done, all)) = (self.begun.get(), self.progress.get());
+        let done = done + units;
+        self.progress.set((done, all));
         let more = u128::from(free) * u128::from(done.min(all)) / u128::from(all.max(1));
         let bound = from.saturating_add(self.burst_bytes).saturating_add(more as u64);
         // Release writers in bursts: released one by one, each would get a short log record of its own.
@@ -94,6 +123,7 @@ impl WriteThrottle {
     /// Ends the round and releases all writers.
     pub fn end(&self) {
         self.bound.set(None);
+        self.has_delayed.set(false);
         self.wake();
     }
 
@@ -132,12 +162,15 @@ mod tests {
         let mut second = pin!(throttle.acquire(1));
         assert!(first.as_mut().poll(&mut cx).is_pending());
         assert!(second.as_mut().poll(&mut cx).is_pending());
-        throttle.within_step(1, 2);
+        assert!(throttle.has_delayed());
+        let (one, other) = (throttle.work(1), throttle.work(3));
+        one.reach(1, 2);
+        one.reach(1, 2);
         assert!(first.as_mut().poll(&mut cx).is_pending(), "progress is less than one burst");
-        throttle.step();
+        other.reach(1, 6);
         assert!(second.as_mut().poll(&mut cx).is_pending(), "writers are admitted in FIFO order");
         assert!(first.as_mut().poll(&mut cx).is_ready());
-        throttle.reach(9);
+        drop((one, other));
         assert!(second.as_mut().poll(&mut cx).is_ready());
         let mut last = pin!(throttle.acquire(1 << 30));
         assert!(last.as_mut().poll(&mut cx).is_ready());
@@ -153,7 +186,7 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         assert!(pin!(throttle.acquire(1 << 20)).as_mut().poll(&mut cx).is_ready());
         throttle.begin_checkpoint(u64::MAX, 1);
-        throttle.step();
+        drop(throttle.work(1));
         assert!(pin!(throttle.acquire(1 << 40)).as_mut().poll(&mut cx).is_ready());
         assert!(pin!(throttle.acquire(1)).as_mut().poll(&mut cx).is_ready());
     }
@@ -166,16 +199,17 @@ mod tests {
         assert!(pin!(throttle.acquire(BURST_BYTES)).as_mut().poll(&mut cx).is_ready());
         let mut waits = pin!(throttle.acquire(2 << 20));
         assert!(waits.as_mut().poll(&mut cx).is_pending());
-        throttle.within_step(1, 4);
+        let step = throttle.work(1);
+        step.reach(1, 4);
         assert!(waits.as_mut().poll(&mut cx).is_ready());
         let mut waits = pin!(throttle.acquire(1));
         assert!(waits.as_mut().poll(&mut cx).is_pending());
-        throttle.step();
+        drop(step);
         assert!(waits.as_mut().poll(&mut cx).is_pending(), "half of the budget is used up");
         throttle.end();
         throttle.begin(1 << 20, 4);
         assert!(!throttle.begin_checkpoint(1 << 30, 1));
-        throttle.step();
+        drop(throttle.work(1));
         assert!(pin!(throttle.acquire(BURST_BYTES + (1 << 20))).as_mut().poll(&mut cx).is_ready());
         assert!(pin!(throttle.acquire(1)).as_mut().poll(&mut cx).is_pending(), "the round is not done");
     }
