@@ -3,14 +3,14 @@
 //! The reactor that has the connection does the work that grows with the data: TLS, checksums and copies. Its
 //! [`Driver`] passes each request on with its buffers by reference, to the driver of the device or to the pool.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 
-use ashlar_engine::chunks::StoreError;
+use ashlar_engine::chunks::{CopyError, StoreError};
 use ashlar_engine::protocol::{GONE, GatherRequest, IoOperation, IoReply, IoRequest, PoolRequest, one_shot};
 use ashlar_engine::store::{Driver, GATHER_BUFFER_BYTES};
 use ashlar_env::buf::{MAX_BYTES, PoolPlan};
@@ -31,6 +31,13 @@ use crate::wire::{
 const IN_FLIGHT_MAX: usize = 4096;
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 
+/// The number of gathered appends at which a reactor refuses more, so that their owners send the bytes instead. Those that
+/// wait for a hung source device would otherwise use up [`IN_FLIGHT_BYTES_MAX`], and stop the appends to all other devices.
+const GATHERS_MAX: usize = IN_FLIGHT_BYTES_MAX / 4 / GATHER_BYTES;
+
+/// The most memory that a gathered append holds.
+const GATHER_BYTES: usize = MAX_BYTES + GATHER_BUFFER_BYTES;
+
 /// The number of requests that start before the reactor yields to other tasks.
 const BATCH_MAX: usize = 128;
 
@@ -41,8 +48,10 @@ const BUFFER_POOL_BYTES: usize = 32 << 20;
 enum Job {
     Io(IoRequest),
     Pool(PoolRequest),
-    /// `None` if it is invalid. Boxed, so that it does not enlarge the slot of every request.
-    Gather(Option<Box<GatherRequest>>),
+    /// Boxed, so that it does not enlarge the slot of every request.
+    Gather(Box<GatherRequest>),
+    /// A gathered append that is invalid, or that exceeds [`GATHERS_MAX`].
+    RefusedGather(CopyError),
     Invalid(StoreError),
 }
 
@@ -56,6 +65,7 @@ pub async fn serve<E: Env, D: Disk>(
 ) {
     let buffers = Buffers(env.pool(PoolPlan::for_bytes(BUFFER_POOL_BYTES)));
     let mut next = pin!(endpoint.receive(CHUNKS));
+    let gathers = &Cell::new(0);
     let (mut in_flight, mut in_flight_bytes) = (Slots::new(IN_FLIGHT_MAX), 0);
     poll_fn(|cx| {
         while let Poll::Ready(Some((_, bytes))) = in_flight.poll_next(cx) {
@@ -70,14 +80,18 @@ pub async fn serve<E: Env, D: Disk>(
             received.fetch_add(1, Ordering::Relaxed);
             let bytes =
                 call.message.payload.iter().map(|buf| buf.len()).sum::<usize>() + call.reply_bytes_max();
-            let (job, buffers) = (buffers.decode(&mut call), &buffers);
-            let bytes =
-                bytes + if matches!(job, Job::Gather(_)) { MAX_BYTES + GATHER_BUFFER_BYTES } else { 0 };
+            let (job, buffers) = (buffers.decode(&mut call, gathers.get() < GATHERS_MAX), &buffers);
+            let bytes = bytes + if matches!(job, Job::Gather(_)) { GATHER_BYTES } else { 0 };
             let answered = async move {
                 match job {
                     Job::Io(request) => answer_io(driver, call, request).await,
                     Job::Pool(request) => answer_pool(driver, call, request).await,
-                    Job::Gather(request) => Box::pin(answer_gather(driver, &buffers.0, call, request)).await,
+                    Job::Gather(request) => {
+                        gathers.update(|count| count + 1);
+                        Box::pin(answer_gather(driver, &buffers.0, call, *request)).await;
+                        gathers.update(|count| count - 1);
+                    }
+                    Job::RefusedGather(error) => call.reply(&Some(error).encode(), &[]),
                     Job::Invalid(error) => reply_io(call, IoReply::error(error)),
                 }
                 bytes
@@ -105,11 +119,10 @@ async fn answer_gather<E: Env, D: Disk>(
     driver: &Driver<E, D>,
     buffers: &BufPool,
     call: Call,
-    request: Option<Box<GatherRequest>>,
+    request: GatherRequest,
 ) {
     let superseded = call.connection_token().into_flag();
-    let execution =
-        pin!(async { driver.gather(*request.ok_or(StoreError::OutOfRange)?, buffers, superseded).await });
+    let execution = pin!(driver.gather(request, buffers, superseded));
     answer(call, execution, |call, result| call.reply(&result.err().encode(), &[])).await;
 }
 
@@ -155,7 +168,7 @@ struct Buffers(BufPool);
 
 impl Buffers {
     /// Takes the payload of `call`, and returns its job.
-    fn decode(&self, call: &mut Call) -> Job {
+    fn decode(&self, call: &mut Call, may_gather: bool) -> Job {
         let (payload, reply_bytes) = (std::mem::take(&mut call.message.payload), call.reply_bytes_max());
         match Header::decode(&call.message.args) {
             Some(Header::Append { id, place, offset, epoch, padding_bytes }) => {
@@ -174,9 +187,11 @@ impl Buffers {
                     operation: IoOperation::Read(self.allocate(reply_bytes)),
                 })
             }
+            Some(Header::Gather) if !may_gather => Job::RefusedGather(CopyError::SourceUnreachable),
             Some(Header::Gather) => {
                 let payload = payload.into_iter().next().map(BufMut::freeze);
-                Job::Gather(payload.as_ref().and_then(decode_gather).map(Box::new))
+                let request = payload.as_ref().and_then(decode_gather).map(Box::new);
+                request.map_or(Job::RefusedGather(StoreError::OutOfRange.into()), Job::Gather)
             }
             // A lane receives GC requests only through the pool of its own node.
             Some(Header::Pool { request: PoolRequest::ListenForGc { .. } }) => Job::Invalid(GONE),

@@ -9,7 +9,7 @@ use ashlar_env::buf::{Buf, BufPool, PoolPlan};
 use ashlar_env::timeout::within;
 use ashlar_sim::conformance::sleep;
 
-use crate::cluster::{Cluster, ms, run};
+use crate::cluster::{Cluster, device, ms, run};
 use crate::service::{FIRST, id, page, read};
 
 /// Returns the bytes that [`gather`] describes.
@@ -86,6 +86,32 @@ fn the_owner_may_send_the_bytes_at_any_time_after_a_gathered_append() {
             assert_eq!(
                 read(&target, 0, 16384).await,
                 Ok([contents(), vec![4; 4096], vec![5; 4096]].concat())
+            );
+        });
+    }
+}
+
+#[test]
+fn gathered_appends_from_a_hung_device_delay_no_append_to_another_device() {
+    for seed in 1..=4 {
+        run(seed, async |cluster| {
+            let store = cluster.take_over(0, FIRST).await;
+            let (source, mut target) = cluster.source_and_target().await;
+            let hung = (0..2).find(|at| source.place.device == device(1, *at)).unwrap();
+            for segment in 3.. {
+                if target.address().unwrap().place.device != source.place.device {
+                    break;
+                }
+                target = store.create(id(segment), FIRST, SegmentSecret::NONE).await.unwrap();
+            }
+            cluster.control.set_disk_hung(cluster.disks[1][hung], true);
+            for _ in 0..200 {
+                let result = within(&cluster.env, ms(1), target.gather(FIRST, 0, source, gather())).await;
+                assert_ne!(result, Some(Ok(())));
+            }
+            assert_eq!(
+                within(&cluster.env, ms(100), target.append(FIRST, 0, &[page(4)])).await,
+                Some(Ok(()))
             );
         });
     }
