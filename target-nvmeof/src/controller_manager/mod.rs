@@ -70,6 +70,7 @@ use keep_alive::KeepAliveTimers;
 pub use error_log::IoError;
 pub use report::ControllerReport;
 pub use shared::ControllerShared;
+pub(crate) use shared::HOST_COMMAND_TIMEOUT;
 pub use transfer::{QueueKind, data_transfer};
 
 /// Configuration of the controller manager.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ashlar_env::clock::Instant;
 
 /// Time for which hosts can be assumed to wait for a command. The Linux default timeout is 30 s.
-const HOST_COMMAND_TIMEOUT: Duration = Duration::from_secs(25);
+pub(crate) const HOST_COMMAND_TIMEOUT: Duration = Duration::from_secs(25);
 /// A host that has sent traffic within this interval has not yet abandoned any command.
 const SILENCE_MIN: Duration = Duration::from_millis(200);
 

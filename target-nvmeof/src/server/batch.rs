@@ -7,11 +7,11 @@
 //! A write never waits for a batch to fill. A batch starts when the received bytes are used up, and before any command that
 //! could depend on one of its writes.
 
-use ashlar_env::BufMut;
 use ashlar_env::buf::ALIGN_BYTES;
 use ashlar_env::disk::Durability;
 use ashlar_env::units::{BlockRange, Lba};
 use ashlar_env::volume::{BATCH_WRITES_MAX, Operation, VolumeInfo};
+use ashlar_env::{Buf, BufMut};
 
 use crate::io::command;
 use crate::transport::{QueueTransport, Slot};
@@ -45,24 +45,32 @@ impl SmallWrite {
     }
 }
 
-/// The commands of a batch, in the order of their arrival.
-#[derive(Clone, Copy)]
+/// The commands of a batch that has started.
+#[derive(Clone)]
 pub(super) struct Members {
     slots: [Slot; BATCH_WRITES_MAX],
     len: u8,
+    data: Buf,
 }
 
 impl Members {
+    /// Returns the commands, in the order of their arrival.
     pub fn slots(&self) -> &[Slot] {
         &self.slots[..usize::from(self.len)]
+    }
+
+    /// Returns the data of the commands, in that order.
+    pub const fn data(&self) -> &Buf {
+        &self.data
     }
 }
 
 /// The writes to one namespace that have been admitted, and have not started.
 pub(super) struct Batch {
     pub nsid: u32,
-    members: Members,
-    /// The range of each member.
+    /// The number of writes, and the slot and the range of each.
+    len: u8,
+    slots: [Slot; BATCH_WRITES_MAX],
     ranges: [BlockRange; BATCH_WRITES_MAX],
     data: BufMut,
     filled_bytes: usize,
@@ -77,7 +85,8 @@ impl Batch {
         let mut batch = Self {
             nsid: write.nsid,
             data: transport.batch_buffer(BATCH_BYTES_MAX)?,
-            members: Members { slots: [slot; _], len: 0 },
+            len: 0,
+            slots: [slot; _],
             ranges: [write.range; _],
             filled_bytes: 0,
             durability: write.durability,
@@ -93,9 +102,9 @@ impl Batch {
         if !fits || !transport.admit_into(slot, &mut self.data[self.filled_bytes..end]) {
             return false;
         }
-        let nth = usize::from(self.members.len);
-        (self.members.slots[nth], self.ranges[nth]) = (slot, write.range);
-        self.members.len += 1;
+        let nth = usize::from(self.len);
+        (self.slots[nth], self.ranges[nth]) = (slot, write.range);
+        self.len += 1;
         self.filled_bytes = end;
         if write.durability == Durability::Fua {
             self.durability = Durability::Fua;
@@ -110,7 +119,7 @@ impl Batch {
     }
 
     fn ranges(&self) -> &[BlockRange] {
-        &self.ranges[..usize::from(self.members.len)]
+        &self.ranges[..usize::from(self.len)]
     }
 
     fn overlaps(&self, range: BlockRange) -> bool {
@@ -119,10 +128,11 @@ impl Batch {
 
     /// Returns the commands, and the operation that executes them all.
     pub fn into_operation(self) -> (Members, Operation) {
-        let Self { members, ranges, mut data, filled_bytes, durability, .. } = self;
+        let Self { len, slots, ranges, mut data, filled_bytes, durability, .. } = self;
         data.truncate(filled_bytes);
         let data = data.freeze();
-        let operation = match &ranges[..usize::from(members.len)] {
+        let members = Members { slots, len, data: data.clone() };
+        let operation = match &ranges[..usize::from(len)] {
             &[range] => Operation::Write { range, data, durability },
             ranges => Operation::WriteBatch { ranges: ranges.into(), data, durability },
         };

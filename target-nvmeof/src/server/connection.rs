@@ -150,7 +150,7 @@ where
         if let Stage::Io(_, queue) = &mut self.stage {
             let link =
                 &mut ConnectionContext { transport: &mut self.transport, slots: &mut self.slots, cx, now };
-            queue.poll_completions(link, slice);
+            queue.poll_completions(link, &self.execute, slice);
         }
     }
 

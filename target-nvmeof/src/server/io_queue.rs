@@ -25,7 +25,7 @@ use super::batch::{Batch, Members, SmallWrite};
 use super::exports::Namespaces;
 use super::split::QueueLiveness;
 use super::stats::IoCounts;
-use crate::controller_manager::{ConnectedQueue, IoError};
+use crate::controller_manager::{ConnectedQueue, HOST_COMMAND_TIMEOUT, IoError};
 use crate::io::fused::{Arrival, Fused, Half, Ready};
 use crate::io::{command, completion, operation, reservation, status, transfer};
 use crate::transport::{Admission, QueueTransport, SENDING_BYTES_MAX, Slot};
@@ -64,17 +64,11 @@ pub(super) struct IoQueue<V> {
     pub counts: IoCounts,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 enum InFlight {
     Single(Slot),
     Pair(Slot, Slot),
     Batch(Members),
-}
-
-/// A started operation: either already complete or in flight.
-enum Started {
-    Completed(Outcome),
-    InFlight(SlotId),
 }
 
 /// Returns the transfer length in bytes of a Read, or 0 for any other command.
@@ -260,7 +254,7 @@ impl<V: Volume> IoQueue<V> {
             link.slots.insert_with(|| execute(&export.volume, self.issuer, operation))
         });
         match started {
-            Ok(id) => self.start(InFlight::Batch(members), id, link),
+            Ok(id) => self.start(InFlight::Batch(members), id, link, execute),
             Err(status) => members.slots().iter().for_each(|slot| self.complete(*slot, status, link)),
         }
     }
@@ -339,21 +333,22 @@ impl<V: Volume> IoQueue<V> {
             }
             return;
         }
-        let sqe = *link.transport.sqe(slot);
+        // The outcome is large, so it is not returned through the closure and its results.
+        let (sqe, mut outcome) = (link.transport.sqe(slot), None);
         let result = self.namespaces.with(sqe.nsid.get(), |export| {
             let info = self.info_for(slot, &export.volume)?;
-            let operation = self.force_fua_if_uncached(operation(&sqe, &info, data)?);
+            let operation = self.force_fua_if_uncached(operation(sqe, &info, data)?);
             export.counter.record_start(&operation);
-            Ok(match export.volume.try_execute(self.issuer, &operation) {
-                Some(outcome) => Started::Completed(outcome),
-                None => Started::InFlight(
-                    link.slots.insert_with(|| execute(&export.volume, self.issuer, operation)),
-                ),
-            })
+            outcome = export.volume.try_execute(self.issuer, &operation);
+            Ok(outcome
+                .is_none()
+                .then(|| link.slots.insert_with(|| execute(&export.volume, self.issuer, operation))))
         });
         match result.flatten() {
-            Ok(Started::Completed(outcome)) => self.finish(slot, Ok(outcome), Duration::ZERO, link),
-            Ok(Started::InFlight(id)) => self.start(InFlight::Single(slot), id, link),
+            Ok(Some(id)) => self.start(InFlight::Single(slot), id, link, execute),
+            Ok(None) => {
+                self.finish(slot, Ok(outcome.expect("the operation has completed")), Duration::ZERO, link)
+            }
             Err(status) => self.complete(slot, status, link),
         }
     }
@@ -400,7 +395,7 @@ impl<V: Volume> IoQueue<V> {
                 .insert_with(|| execute(&export.volume, self.issuer, self.force_fua_if_uncached(fused))))
         });
         match result.flatten() {
-            Ok(id) => self.start(InFlight::Pair(first, second), id, link),
+            Ok(id) => self.start(InFlight::Pair(first, second), id, link, execute),
             Err(status) => {
                 self.complete(first, status, link);
                 self.complete(second, Status::ABORTED_FAILED_FUSED, link);
@@ -414,11 +409,12 @@ impl<V: Volume> IoQueue<V> {
         owner: InFlight,
         id: SlotId,
         link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+        execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
-        self.in_flight[id.index()] = (owner, link.now);
         self.reading_bytes += in_flight_read_bytes(&owner, link.transport);
+        self.in_flight[id.index()] = (owner, link.now);
         if let Poll::Ready(result) = link.slots.poll_one(id, link.cx) {
-            self.operation_completed(id, result, link);
+            self.operation_completed(id, result, link, execute);
         }
     }
 
@@ -426,22 +422,24 @@ impl<V: Volume> IoQueue<V> {
     pub fn poll_completions<F: Future<Output = OperationResult>>(
         &mut self,
         link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+        execute: &impl Fn(&V, Issuer, Operation) -> F,
         slice: &mut TimeSlice,
     ) {
         while !slice.is_exhausted()
             && let Poll::Ready(Some((id, result))) = link.slots.poll_next(link.cx)
         {
             let before = link.transport.pending_bytes();
-            self.operation_completed(id, result, link);
+            self.operation_completed(id, result, link, execute);
             slice.charge_completion(link.transport.pending_bytes().saturating_sub(before));
         }
     }
 
-    fn operation_completed<F>(
+    fn operation_completed<F: Future<Output = OperationResult>>(
         &mut self,
         id: SlotId,
         result: OperationResult,
         link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+        execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
         let (owner, started_at) = std::mem::replace(
             &mut self.in_flight[id.index()],
@@ -455,7 +453,7 @@ impl<V: Volume> IoQueue<V> {
         match owner {
             InFlight::Single(slot) => self.finish(slot, result, link.now.since(started_at), link),
             InFlight::Batch(members) => {
-                self.finish_batch(members.slots(), &result, link.now.since(started_at), link)
+                self.finish_batch(&members, result, link.now.since(started_at), link, execute);
             }
             InFlight::Pair(first, second) => match result {
                 Ok(_) => {
@@ -475,14 +473,16 @@ impl<V: Volume> IoQueue<V> {
         }
     }
 
-    /// Completes the writes in `slots`, which have been executed as one operation.
-    fn finish_batch<F>(
+    /// Completes the writes of a batch, or starts them again one by one.
+    fn finish_batch<F: Future<Output = OperationResult>>(
         &mut self,
-        slots: &[Slot],
-        result: &OperationResult,
+        members: &Members,
+        result: OperationResult,
         latency: Duration,
         link: &mut ConnectionContext<'_, '_, '_, F, impl QueueTransport>,
+        execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
+        let slots = members.slots();
         let status = match result {
             Ok(_) => {
                 let nsid = link.transport.sqe(slots[0]).nsid.get();
@@ -491,10 +491,25 @@ impl<V: Volume> IoQueue<V> {
                 });
                 Status::SUCCESS
             }
-            // The volume has shrunk since the writes arrived, but perhaps not below all of them. The host repeats them
-            // after a path error, and each is then checked against the new size.
-            Err(VolumeError::OutOfRange) if slots.len() > 1 => status(&VolumeError::NotServed),
-            Err(error) => status(error),
+            Err(error)
+                if slots.len() == 1 || matches!(error, VolumeError::NotServed | VolumeError::Aborted) =>
+            {
+                status(&error)
+            }
+            // Without a completion, the host repeats the writes on another queue.
+            Err(_) if self.liveness.has_ended() => return,
+            // A restarted write would pass for a recent one, although its host may have given up on it.
+            Err(_) if self.is_paused() || latency >= HOST_COMMAND_TIMEOUT => status(&VolumeError::NotServed),
+            // The error may be true of only one write, such as one whose part of the map is unreadable.
+            Err(_) => {
+                let mut offset = 0;
+                for &slot in slots {
+                    let len = link.transport.sqe(slot).sgl.length.get() as usize;
+                    self.start_command(slot, Some(members.data().slice(offset, len)), link, execute);
+                    offset += len;
+                }
+                return;
+            }
         };
         slots.iter().for_each(|slot| self.complete(*slot, status, link));
     }

@@ -1,5 +1,6 @@
 //! Writes that arrive together run as a batch, and still behave like single commands.
 
+use ashlar_env::units::Lba;
 use ashlar_nvmeof::wire::pdu::{CapsuleResp, kind};
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, io as opcode};
 use ashlar_nvmeof::wire::{Sqe, Status};
@@ -108,5 +109,16 @@ pub async fn batches(fixture: Fixture) -> Result<(), String> {
     flush(&mut raw, 1).await?;
     assert_eq!(pages(&fixture, 0, 3), [47, 43, 45]);
     assert_eq!(fixture.take_batches(), [2, 2]);
+
+    // The volume fails a batch because of one write. Only that write reports the error.
+    fixture.set_unwritable(Some(Lba(8)));
+    assert_eq!(
+        failures(&mut raw, &[write(51, 2), write(52, 1), write(53, 0)]).await?,
+        [(52, Status::WRITE_FAULT)]
+    );
+    fixture.set_unwritable(None);
+    flush(&mut raw, 1).await?;
+    assert_eq!(pages(&fixture, 0, 3), [53, 43, 51]);
+    assert_eq!(fixture.take_batches(), [3]);
     Ok(())
 }

@@ -16,7 +16,7 @@ use ashlar_env::rejection::Rejection;
 use ashlar_env::reservation::{HostId, Notice};
 use ashlar_env::share::ProjectNumber;
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
-use ashlar_env::volume::{InitiatorKey, Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
+use ashlar_env::volume::{InitiatorKey, Issuer, Operation, Outcome, VolumeError, VolumeInfo, WritePolicy};
 use ashlar_env::{Clock, Env, Volume};
 use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
 use ashlar_nvmeof::limits::Limits;
@@ -65,6 +65,8 @@ pub struct TestVolume {
     volume: BlockVolume<SimEnv, SimDisk, Store>,
     /// The number of writes in each batch so far.
     batches: Rc<RefCell<Vec<u64>>>,
+    /// A block at which no write can start.
+    unwritable: Rc<Cell<Option<Lba>>>,
 }
 
 impl Volume for TestVolume {
@@ -80,11 +82,21 @@ impl Volume for TestVolume {
         if matches!(operation, Operation::WriteBatch { .. }) {
             self.batches.borrow_mut().push(operation.commands());
         }
-        if let Some(delay) = self.admission.enter(issuer, &operation, || self.info().block_size) {
-            let volume = self.volume.clone();
-            return delay.then(move || volume.start(issuer, operation));
-        }
-        Throttled::Running(self.volume.start(issuer, operation))
+        let written = match &operation {
+            Operation::Write { range, .. } => std::slice::from_ref(range),
+            Operation::WriteBatch { ranges, .. } => ranges,
+            _ => &[],
+        };
+        let fails = written.iter().any(|range| Some(range.first()) == self.unwritable.get());
+        let running =
+            (!fails).then(|| match self.admission.enter(issuer, &operation, || self.info().block_size) {
+                Some(delay) => {
+                    let volume = self.volume.clone();
+                    delay.then(move || volume.start(issuer, operation))
+                }
+                None => Throttled::Running(self.volume.start(issuer, operation)),
+            });
+        async move { running.ok_or(VolumeError::WriteFault)?.await }
     }
 
     fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
@@ -286,7 +298,12 @@ fn open(sim: &Sim, fixture: &Fixture) -> Vec<TestVolume> {
             let disk = here.open_disk(*disk);
             let volume = BlockVolume::new(here.clone(), disk, settings, fixture.store.clone());
             let admission = Admission::new(volume_of(nsid), fixture.throttle.clone());
-            TestVolume { admission, volume: volume.expect("a valid disk"), batches: Rc::default() }
+            TestVolume {
+                admission,
+                volume: volume.expect("a valid disk"),
+                batches: Rc::default(),
+                unwritable: Rc::default(),
+            }
         })
         .collect()
 }
@@ -571,6 +588,11 @@ impl Fixture {
     /// Returns the number of writes in each batch that the first volume has received since the last call.
     pub fn take_batches(&self) -> Vec<u64> {
         self.volumes[0].batches.take()
+    }
+
+    /// Makes every operation of the first volume fail that has a write starting at `block`.
+    pub fn set_unwritable(&self, block: Option<Lba>) {
+        self.volumes[0].unwritable.set(block);
     }
 
     /// Returns the disk contents of both volumes in the range that cases use.
