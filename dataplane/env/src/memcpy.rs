@@ -33,11 +33,13 @@ pub enum CopyPath {
     PeerTls,
     /// Moved into or out of the memory of a vhost-user guest, which may change it at any time.
     GuestMemory,
+    /// Read from the disk in parts, so as not to delay the small reads of another volume.
+    ReadParts,
 }
 
 impl CopyPath {
     /// All variants, in discriminant order.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::NvmeReceive,
         Self::IscsiReceive,
         Self::PartialBlock,
@@ -48,6 +50,7 @@ impl CopyPath {
         Self::PeerReceive,
         Self::PeerTls,
         Self::GuestMemory,
+        Self::ReadParts,
     ];
 
     /// Returns the name used in metrics.
@@ -64,6 +67,7 @@ impl CopyPath {
             Self::PeerReceive => "peer_receive",
             Self::PeerTls => "peer_tls",
             Self::GuestMemory => "guest_memory",
+            Self::ReadParts => "read_parts",
         }
     }
 }

@@ -28,6 +28,7 @@ use std::rc::Rc;
 
 use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, DiskError, Durability};
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::reservation::HostId;
 use ashlar_env::sync::{LockGuard, LockMode, LockRange, PooledDetacher, RangeLock};
 use ashlar_env::units::{BlockRange, BlockSize, ByteRange, Lba, VolumeId};
@@ -42,6 +43,10 @@ use crate::reservation::{Access, Reservations};
 use crate::start::{OperationFuture, Start};
 
 pub use reflink::ReflinkGroup;
+
+/// The size of the parts of a large read that would delay another volume, in bytes. A part of a fragmented volume takes up to
+/// 16 device reads.
+const READ_PART_BYTES: usize = 64 << 10;
 
 /// The largest scratch buffer, in bytes.
 pub(crate) const SCRATCH_BYTES: u64 = 256 << 10;
@@ -367,7 +372,11 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 // Allocate the buffer first: writes queued in the scheduler hold buffers too.
                 let permit = self.admit(len as u64).await;
                 let _guard = self.lock_range(issuer, range, LockMode::Shared, Access::Read).await?;
-                let read = self.disk.read(self.byte_start(range), buf).await;
+                let start = self.byte_start(range);
+                let read = match permit.as_ref().is_some_and(Permit::should_read_in_parts) {
+                    true => Box::pin(self.read_in_parts(issuer, start, buf)).await,
+                    false => self.disk.read(start, buf).await,
+                };
                 if let Some(permit) = permit {
                     permit.complete_read(self.env.now());
                 }
@@ -392,6 +401,21 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 Box::pin(self.run_slow_path(issuer, other)).await
             }
         }
+    }
+
+    /// Fills `buf` from byte `start` with one small read at a time. The caller holds the range lock, so the read as a whole
+    /// is still atomic.
+    async fn read_in_parts(&self, issuer: Issuer, start: u64, mut buf: BufMut) -> Result<BufMut, DiskError> {
+        // A holder of a buffer and a range lock must not wait for another buffer.
+        let Some(mut part) = self.try_read_buffer(issuer, READ_PART_BYTES) else {
+            return self.disk.read(start, buf).await;
+        };
+        for (at, out) in (start..).step_by(READ_PART_BYTES).zip(buf.chunks_mut(READ_PART_BYTES)) {
+            part.truncate(out.len());
+            part = self.disk.read(at, part).await?;
+            memcpy::copy(CopyPath::ReadParts, out, &part);
+        }
+        Ok(buf)
     }
 
     /// Returns a buffer for a read, or `None` if the read must wait for the reactor's pool.
@@ -531,8 +555,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         }
         let len = self.byte_len(range) as usize;
         let mut buf = self.try_read_buffer(issuer, len)?;
-        let permit = self.member.get().map(|member| member.enter(len as u64, self.env.now()));
-        if permit.is_some_and(|permit| permit.is_queued()) {
+        if self.member.get().is_some_and(|member| !member.admits_synchronous(self.env.now())) {
             return None;
         }
         (self.is_readable_now(range) && self.disk.read_now(self.byte_start(range), &mut buf))

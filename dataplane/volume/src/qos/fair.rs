@@ -149,6 +149,12 @@ impl Drop for Member {
 }
 
 impl Member {
+    /// Returns true if an operation may run now without a permit. The operation must complete within the caller's step, so
+    /// that no other operation sees it in flight.
+    pub fn admits_synchronous(&self, now: Instant) -> bool {
+        self.state.borrow_mut().admits_immediately(self.number, now)
+    }
+
     /// Requests a permit for an operation of `bytes` bytes. The permit may be queued.
     pub fn enter(&self, bytes: u64, now: Instant) -> Permit<'_> {
         let mut state = self.state.borrow_mut();
@@ -157,7 +163,9 @@ impl Member {
             return Permit { member: self, ticket: Some(state.queue(self.number, cost)), cost, probe: None };
         }
         let probe = (bytes <= UNIT_BYTES && state.queues[self.number as usize].in_flight == 0).then(|| {
-            let is_minimal = state.load_bytes <= WINDOW_BYTES_MIN || state.in_flight == state.busy;
+            // A smaller window would admit one operation of each volume too.
+            let is_minimal = state.load_bytes <= WINDOW_BYTES_MIN
+                || state.in_flight == state.busy && !state.window.admits(state.load_bytes);
             Probe { began: now, load_bytes: if is_minimal { 0 } else { state.load_bytes } }
         });
         state.begin(self.number, cost);
@@ -176,6 +184,14 @@ impl Permit<'_> {
         if is_single && queue.latency.record(now.since(began), load_bytes > 0) {
             state.window.shrink(load_bytes);
         }
+    }
+
+    /// Returns true if the operation, a read, should reach the disk in small parts, one after another. As a whole it would
+    /// delay the single reads of another volume.
+    #[must_use]
+    pub fn should_read_in_parts(&self) -> bool {
+        let state = self.member.state.borrow();
+        state.shared_until.is_some() && state.window.is_narrow_for(self.cost)
     }
 
     /// Returns true if the operation has to wait.

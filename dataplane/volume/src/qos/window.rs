@@ -37,6 +37,12 @@ impl Window {
         load_bytes < self.bytes
     }
 
+    /// Returns true if a read of `bytes` is so large that the window cannot limit its load. That stays true until the
+    /// window has room for two such reads, so that a little growth does not bring the whole load back.
+    pub fn is_narrow_for(&self, bytes: u64) -> bool {
+        bytes > WINDOW_BYTES_MIN && self.bytes < 2 * bytes
+    }
+
     /// Grows the window for the time up to `now`.
     pub fn grow(&mut self, now: Instant) {
         if now >= self.grown_at.plus(IDLE) {

@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
+use ashlar_env::join::join;
 use ashlar_env::reservation::HostId;
 use ashlar_env::units::{BlockRange, BlockSize, ByteRange, Lba, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
@@ -96,8 +97,12 @@ impl Disk for FixedLatencyDisk {
         }
     }
 
-    fn read(&self, _: u64, buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
-        let work = self.work();
+    /// Takes a command for every 16 KiB, and returns the number of each block in its first bytes.
+    fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
+        let work = buf.chunks(16 << 10).skip(1).fold(self.work(), |_, _| self.work());
+        for (number, block) in (start / BLOCK..).zip(buf.chunks_mut(BLOCK as usize)) {
+            block[..8].copy_from_slice(&number.to_le_bytes());
+        }
         async move {
             work.await;
             Ok(buf)
@@ -307,6 +312,48 @@ fn a_noisy_neighbour_at_most_doubles_the_latency() {
         // Control: without fair sharing, latency is much worse.
         let (unshared, _) = noisy_neighbour(128, channels, None);
         assert!(unshared * 2 >= alone * 5, "{channels}: {unshared:?} against {alone:?}");
+    }
+}
+
+#[test]
+fn a_scan_is_read_in_parts_while_it_delays_a_reader() {
+    const SCANNED_BLOCKS: u64 = 250;
+    const SERVICE: Duration = Duration::from_micros(100);
+    for depth in [1, 4] {
+        in_simulation(move |env| async move {
+            let (throttle, shares) = (Throttle::new(env.clone()), FairShare::new(32));
+            let disk = FixedLatencyDisk::new(&env, 4, SERVICE);
+            let scanned = serve(&env, 1, disk.clone(), &throttle, Some(&shares));
+            let quiet = serve(&env, 2, disk, &throttle, Some(&shares));
+            // Returns the number of reads in one second.
+            let scan = async || {
+                let end = env.now().plus(seconds(1));
+                let reads = join((0..depth).map(async |first| {
+                    let (range, mut reads) = (BlockRange::new(Lba(first), SCANNED_BLOCKS).unwrap(), 0);
+                    while env.now() < end {
+                        let read = scanned.execute(host("scanner", 1), Operation::Read { range }).await;
+                        let Ok(Outcome::Data(data)) = read else { panic!("{read:?}") };
+                        let numbers = data
+                            .chunks(BLOCK as usize)
+                            .map(|it| u64::from_le_bytes(*it.first_chunk().unwrap()));
+                        assert!(numbers.eq(first..first + SCANNED_BLOCKS));
+                        reads += 1;
+                    }
+                    reads
+                }));
+                reads.await.into_iter().sum::<u64>()
+            };
+            let alone = scan().await;
+            let times = load(&env, &quiet, host("quiet", 1), 1, env.now().plus(seconds(1)));
+            let beside = scan().await;
+            println!(
+                "depth {depth}: {alone} reads alone, {beside} beside a reader with a p99 of {:?}",
+                p99(&times)
+            );
+            // A whole read occupies the disk for 16 service times.
+            assert!(p99(&times) <= 4 * SERVICE, "depth {depth}: {:?}", p99(&times));
+            assert!(beside * 3 >= alone, "depth {depth}: {beside} reads against {alone}");
+        });
     }
 }
 
