@@ -2,7 +2,7 @@
 //!
 //! That owner can change a store until it is fenced there, so the chunks of a store are visible only once it
 //! has been fenced and then listed. It can also create segments on the stores that are never reached, so
-//! segment numbers come from the coordinator. See `docs/design/replication.md`.
+//! segment numbers come from the coordinator. See `docs/design/takeover.md`.
 //!
 //! A store that fails or lags later is *suspended*: the lane treats it like one that was never reached.
 

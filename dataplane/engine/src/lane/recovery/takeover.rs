@@ -1,4 +1,4 @@
-//! Taking over a lane whose previous owner may still be running. `docs/design/replication.md` has the safety
+//! Taking over a lane whose previous owner may still be running. `docs/design/takeover.md` has the safety
 //! argument. [`crate::lane::integrity::stores`] handles the later return of the stores that were unreachable.
 
 use std::future::pending;

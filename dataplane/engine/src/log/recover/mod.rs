@@ -1,4 +1,4 @@
-//! The log's part of a takeover. `docs/design/log.md` has the safety argument.
+//! The log's part of a takeover. `docs/design/takeover.md` has the safety argument.
 //!
 //! The new owner has fenced the stores that it reaches, so no older writer can get a further record acknowledged.
 //!
