@@ -2,7 +2,7 @@
 //!
 //! The layers above access chunks only through these traits. The stores of local devices and of other
 //! nodes implement them. Futures may be dropped at any await; an operation that has started
-//! continues. `docs/design/replication.md` lists what a store on another node must guarantee.
+//! continues. `docs/design/chunk-service.md` lists what a store on another node must guarantee.
 
 use std::future::{Future, pending, ready};
 use std::hash::{Hash, Hasher};
