@@ -1,7 +1,7 @@
 //! Defragmentation: rewrites the ranges of a volume that random writes have scattered, in logical order.
 //!
 //! `hints` finds the ranges that hosts scan, and `rewrite` rewrites one. This module decides when.
-//! `docs/design/scans.md` has the design.
+//! `docs/design/engine.md` has the design.
 
 mod hints;
 pub(super) mod rewrite;
