@@ -2,7 +2,7 @@
 # project pve is the volume pve.guest-100/vm-disk-0.
 #
 # The only local state is links to devices: NAME while the disk is active, NAME@SNAPSHOT while a snapshot is, and .NAME
-# while the host is connected. A snapshot is a further namespace of that connection. See docs/design/proxmox.md.
+# while the host is connected. A snapshot is a further namespace of that connection. See docs/design/host-integrations.md.
 package PVE::Storage::Custom::Ashlar::Disk;
 
 use v5.36;
