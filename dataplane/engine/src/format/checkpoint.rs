@@ -155,6 +155,8 @@ pub struct ScrubCursor {
     pub ended_ms: u64,
     /// The lowest segment or stripe number that the current pass has not verified, or 0 between passes.
     pub next: u64,
+    /// The lowest numbers of the segments and stripes with an unrepaired corruption, followed by zeros.
+    pub corrupt: [u64; 4],
 }
 
 /// The root of a map.
@@ -310,6 +312,7 @@ impl Checkpoint {
             .u8(self.compression.code())
             .u8(self.fanout_bits);
         out.u64(self.scrub.started_ms).u64(self.scrub.ended_ms).u64(self.scrub.next);
+        self.scrub.corrupt.iter().fold(&mut out, |out, number| out.u64(*number));
         out.u32(self.volumes.len() as u32);
         for volume in &self.volumes {
             let (snapshot, of) = volume.origin.unwrap_or((SnapshotNumber::NONE, 0));
@@ -500,7 +503,12 @@ impl Checkpoint {
             compression: Compression::from_code(fields.u8()?)?,
             restoring: false,
             fanout_bits: fields.u8()?,
-            scrub: ScrubCursor { started_ms: fields.u64()?, ended_ms: fields.u64()?, next: fields.u64()? },
+            scrub: ScrubCursor {
+                started_ms: fields.u64()?,
+                ended_ms: fields.u64()?,
+                next: fields.u64()?,
+                corrupt: [fields.u64()?, fields.u64()?, fields.u64()?, fields.u64()?],
+            },
             volumes: list(fields, VOLUME_BYTES, volume)?,
             snapshots: list(fields, SNAPSHOT_BYTES, snapshot)?,
             discarded: list(fields, 29, discarded)?,
@@ -681,7 +689,7 @@ pub(crate) mod tests {
             compression: Compression::Zstd,
             restoring: true,
             fanout_bits: 9,
-            scrub: ScrubCursor { started_ms: 2000, ended_ms: 1000, next: 5 },
+            scrub: ScrubCursor { started_ms: 2000, ended_ms: 1000, next: 5, corrupt: [3, 4, 0, 0] },
             volumes: vec![
                 VolumeRecord {
                     number: 1,

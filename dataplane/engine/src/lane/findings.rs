@@ -10,6 +10,7 @@ use ashlar_env::sync::WaitList;
 use ashlar_env::units::VolumeId;
 
 use crate::chunks::Chunks;
+use crate::format::checkpoint::ScrubCursor;
 use crate::ids::SegmentId;
 use crate::lane::base::Base;
 use crate::lane::state::VolumeNumber;
@@ -64,13 +65,17 @@ pub(crate) struct Findings<E: Env, C: Chunks> {
     excluded: RefCell<BTreeMap<SegmentId, u128>>,
     /// The corruption that scrubbing or verification has found, and that is still present.
     corruptions: RefCell<BTreeMap<CorruptionKey, ScrubCorruption>>,
+    /// The segments and stripes in which an earlier owner has found corruption, until this owner has scrubbed them.
+    inherited: RefCell<BTreeSet<SegmentId>>,
     repaired: Cell<u64>,
     unrepaired: Cell<u64>,
 }
 
 impl<E: Env, C: Chunks> Findings<E, C> {
     pub(crate) fn new(base: &Rc<Base<E, C>>) -> Self {
+        let inherited = base.state().scrub_cursor().corrupt.into_iter().filter(|number| *number != 0);
         Self {
+            inherited: RefCell::new(inherited.map(SegmentId).collect()),
             base: Rc::clone(base),
             suspected: base.new_wait_list(),
             suspects: RefCell::default(),
@@ -149,6 +154,24 @@ impl<E: Env, C: Chunks> Findings<E, C> {
     /// Returns the lowest number of a segment or stripe with a known corruption.
     pub(super) fn first_corrupt(&self) -> Option<SegmentId> {
         self.corruptions.borrow().keys().next().map(|(segment, ..)| *segment)
+    }
+
+    /// Returns the segments and stripes in which an earlier owner has found corruption, and which this owner has not scrubbed.
+    pub(super) fn inherited(&self) -> BTreeSet<SegmentId> {
+        self.inherited.borrow().clone()
+    }
+
+    /// Records that this owner has scrubbed all that [`Self::inherited`] has returned.
+    pub(super) fn clear_inherited(&self) {
+        self.inherited.take();
+    }
+
+    /// Returns `cursor` with the first corrupt segments, as a checkpoint saves it.
+    pub(super) fn saved_with(&self, cursor: ScrubCursor) -> ScrubCursor {
+        let mut segments = self.inherited();
+        segments.extend(self.corruptions.borrow().keys().map(|(segment, ..)| *segment));
+        let mut numbers = segments.into_iter().map(|segment| segment.0);
+        ScrubCursor { corrupt: std::array::from_fn(|_| numbers.next().unwrap_or(0)), ..cursor }
     }
 
     /// Removes the corruption records of the segments and stripes for which `is_retained` returns false.

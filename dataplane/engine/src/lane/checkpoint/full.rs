@@ -349,7 +349,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             compression: frozen.compression,
             restoring: frozen.restoring,
             fanout_bits: state.shape().bits() as u8,
-            scrub: state.scrub_cursor(),
+            scrub: self.findings.saved_with(state.scrub_cursor()),
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
             discarded: discarded.collect(),

@@ -224,7 +224,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             epoch: self.base.epoch,
             position,
             next_segment: self.base.segments.next_number(),
-            scrub: state.scrub_cursor(),
+            scrub: self.findings.saved_with(state.scrub_cursor()),
             segments,
             removed_segments,
             earlier_deltas: written.as_ref().expect("no checkpoint write is in flight").incrementals.clone(),

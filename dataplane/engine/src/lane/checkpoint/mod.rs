@@ -26,6 +26,7 @@ use crate::lane::base::Base;
 use crate::lane::batch_stream::{BatchWriter, Stream, StreamStatus};
 use crate::lane::committer::Committer;
 use crate::lane::erasure::Encoder;
+use crate::lane::findings::Findings;
 use crate::lane::maps::Maps;
 use crate::lane::relocations::Relocations;
 use crate::lane::requests::Requests;
@@ -74,6 +75,7 @@ pub(crate) struct Checkpointer<E: Env, C: Chunks> {
     batches: Rc<BatchWriter<E, C>>,
     relocations: Rc<Relocations<E, C>>,
     encoder: Rc<Encoder<E, C>>,
+    findings: Rc<Findings<E, C>>,
 
     /// The segments with checkpoint records; `None` while a record is being written.
     records: RefCell<Option<CheckpointSegments<C>>>,
@@ -110,6 +112,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         batches: &Rc<BatchWriter<E, C>>,
         relocations: &Rc<Relocations<E, C>>,
         encoder: &Rc<Encoder<E, C>>,
+        findings: &Rc<Findings<E, C>>,
         sequence: u64,
     ) -> Self {
         Self {
@@ -125,6 +128,7 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             batches: Rc::clone(batches),
             relocations: Rc::clone(relocations),
             encoder: Rc::clone(encoder),
+            findings: Rc::clone(findings),
             records: RefCell::new(Some(CheckpointSegments {
                 writer: None,
                 old: Vec::new(),

@@ -162,6 +162,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &batches,
             &relocations,
             &encoder,
+            &findings,
             sequence,
         ));
         let victims = Rc::new(VictimSelector::new(&base, &findings, &space, &encoder, &checkpointer));

@@ -13,7 +13,7 @@
 //! closed first. The shards of a stripe are compared with their checksums in the checkpoint.
 //!
 //! Checkpoints are not read but rewritten to a new segment, because all of their contents are in memory.
-//! They save the position of a pass, which therefore continues after a restart or a move.
+//! They save the position of a pass, which therefore continues after a restart or a move, and the first corrupt segments.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -226,6 +226,27 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
         self.counters.borrow_mut().progress = ScrubProgress::default();
     }
 
+    /// Returns true if the checkpoint of an earlier owner names corrupt segments.
+    pub(crate) fn has_inherited_corruption(&self) -> bool {
+        !self.findings.inherited().is_empty()
+    }
+
+    /// Scrubs those segments at once, even if scrubbing is disabled. Until the lane has found the corruption again, the cluster
+    /// would take the corrupt replica for complete, and would let an operator abandon the intact one.
+    pub(crate) async fn scrub_inherited_corruption(&self) {
+        let inherited = self.findings.inherited();
+        for (number, kind, len, _) in self.to_scrub().await.into_iter().filter(|it| inherited.contains(&it.0))
+        {
+            self.scrub_item(number, &Item::Segment(kind, len), u64::MAX).await;
+        }
+        for stripe in inherited.iter().filter_map(|number| self.base.segments.stripes().get(*number)) {
+            self.scrub_stripe(&stripe, u64::MAX).await;
+        }
+        if self.base.check().is_ok() {
+            self.findings.clear_inherited();
+        }
+    }
+
     async fn scrub_item(&self, number: SegmentId, item: &Item<C::Chunk>, bytes_per_second: u64) {
         let (kind, len) = match item {
             Item::Stripe(stripe) => return self.scrub_stripe(stripe, bytes_per_second).await,
@@ -258,7 +279,7 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
         self.cursor.get()
     }
 
-    /// Findings are not persistent. Checkpoints therefore save a pass that has not reached the first one yet.
+    /// A checkpoint names only a few corrupt segments. It therefore also saves a pass that has not reached the first one yet.
     fn set_cursor(&self, cursor: ScrubCursor) {
         self.cursor.set(cursor);
         let rewound = self.findings.first_corrupt().map(|first| ScrubCursor {

@@ -246,7 +246,11 @@ impl<E: Env, C: Chunks> Settled<E, C> {
         }
         let deferred = (!base.is_loaded()).then(|| Box::new(Deferred { new_segment: first_new_segment }));
         let is_sweep_postponed = !base.may_sweep();
+        let has_corruption = components.scrubber.has_inherited_corruption();
         let lane = Lane::start(components, deferred);
+        if has_corruption {
+            lane.spawn_once_loaded(async |lane| Box::pin(lane.scrubber.scrub_inherited_corruption()).await);
+        }
         if is_sweep_postponed {
             lane.spawn_once_loaded(async |lane| Box::pin(clean_up_after_switch(lane)).await);
         }

@@ -114,6 +114,22 @@ fn corruption_is_reported_again_after_a_restart() {
 }
 
 #[test]
+fn the_next_owner_reports_a_known_corruption_without_waiting_for_a_scrub() {
+    run(|world| async move {
+        world.fill(true).await;
+        world.flip(world.find(25)).await;
+        let found = world.scrubbed().await.corruptions;
+        assert_eq!(found.len(), 1);
+        for _ in 0..2 {
+            let lane_set = world.lane_set(0).await;
+            world.env.sleep_until(world.env.now().plus(Duration::from_secs(1))).await;
+            assert_eq!(lane_set.lane(KEY).unwrap().report().scrub.corruptions, found);
+            lane_set.close().await;
+        }
+    });
+}
+
+#[test]
 fn progress_is_reported() {
     run(|world| async move {
         world.fill(true).await;

@@ -242,7 +242,12 @@ impl<E: Env, C: Chunks> Verifier<E, C> {
         }
         pass.compare_counts();
         self.findings.clear_corruptions(&known, &pass.locations);
-        pass.verify_shards().await
+        let verified = pass.verify_shards().await;
+        if self.findings.corruption_count() > 0 {
+            // The checkpoint tells the next owner. After a failure, a later checkpoint does.
+            let _ = self.requests.execute_optional(Request::Log).await;
+        }
+        verified
     }
 }
 
