@@ -230,6 +230,7 @@ enums! {
         0 => None {},
         1 => Gc {},
         2 => Log {},
+        3 => Switch {},
     }
     Inventory {
         1 => Complete {},

@@ -91,7 +91,10 @@ pub enum Reserve {
     None,
     /// The share of the chunk's kind. For checkpoints, compaction and operations that free space.
     Gc,
-    /// Also the last slots. For the segment of a switch or of a marker, without which a lane can free nothing.
+    /// All but the last slots. For the segment of a switch after which the lane needs a checkpoint to free any slot.
+    Switch,
+    /// Also the last slots. For a log segment that lets the lane free slots at once: that of a checkpoint's marker, or that of
+    /// a switch after which the lane deletes garbage.
     Log,
 }
 

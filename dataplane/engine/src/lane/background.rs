@@ -150,6 +150,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
         self.requests.is_any_pending()
             || logged_bytes >= self.budget.checkpoint_bytes()
             || self.base.log().run_count() > RUNS_PER_CHECKPOINT_MAX
+            || self.base.log().awaits_checkpoint()
             || self.base.state().has_pending_deletions()
             || self.base.state().needs_recount()
             // A checkpoint may reveal garbage, so it is written even if no victim is known.

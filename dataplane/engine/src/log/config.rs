@@ -159,6 +159,10 @@ ashlar_env::planted_bugs! {
         ignore_newer_run,
         /// A takeover that finds no free slot deletes nothing.
         no_sweep_before_switch,
+        /// Every switch may take the last slots of a store.
+        any_switch_takes_last_slots,
+        /// On a full pool, operations continue however many runs the log has.
+        unlimited_runs_when_full,
         /// A switch retains the runs without operations.
         keep_empty_runs,
         /// The assertions that the other bugs trip are skipped, so that a test can show that its own checks find them.

@@ -28,6 +28,8 @@ pub(super) struct PostponedTail {
     /// The lane record whose floor includes `ops`, until it is committed. Its version is lower than that of any switch, so
     /// that its commit can never replace one.
     pub binding: Option<LaneRecord>,
+    /// True if the lane has garbage that it may delete only after the switch.
+    pub frees_slots: bool,
 }
 
 impl PostponedTail {

@@ -111,13 +111,19 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let mut tail = self.state.borrow().postponed.ops.clone();
             tail.extend(self.state.borrow().in_doubt.iter().filter_map(|it| it.op().cloned()));
             self.state.borrow_mut().is_switching = true;
-            let started = self.try_stores(prepared.take(), &tail, min_replicas, &failed_stores).await;
+            let frees_slots = self.state.borrow().switch_frees_slots();
+            let started =
+                self.try_stores(prepared.take(), &tail, min_replicas, frees_slots, &failed_stores).await;
             self.state.borrow_mut().is_switching = false;
             let failed = match started {
                 Ok(run) => return Some((run, tail)),
                 Err(failed) => failed,
             };
             let is_full = self.segments.is_full(&failed);
+            if is_full && !frees_slots && self.state.borrow().switch_frees_slots() {
+                // A marker has arrived during the attempt. It must not be rejected before the last slots were tried.
+                continue;
+            }
             self.state.borrow_mut().full = is_full;
             if failed.error == timeout_error() {
                 waited += self.config.response_timeout;
@@ -177,6 +183,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         prepared: Option<OpenSegment<C::Chunk>>,
         tail: &[Op],
         min_replicas: usize,
+        frees_slots: bool,
         failed_stores: &Cell<StoreSet>,
     ) -> Result<NewRun<C::Chunk>, ReplicaError> {
         let record = self.state.borrow().record.clone();
@@ -190,6 +197,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             previous_header,
             tail,
             min_replicas,
+            frees_slots,
             failed_stores,
         };
         if let Some(open) = prepared {

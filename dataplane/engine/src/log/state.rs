@@ -279,6 +279,11 @@ impl<K> State<K> {
         self.waiting().any(|queued| !matches!(queued.item, Item::Marker(_)))
     }
 
+    /// Returns true if the lane frees slots as soon as the log has switched. The commit of a checkpoint frees slots too.
+    pub fn switch_frees_slots(&self) -> bool {
+        self.postponed.frees_slots || self.waiting().any(|queued| matches!(queued.item, Item::Marker(_)))
+    }
+
     pub fn batch(&mut self) -> Vec<Queued> {
         self.batches.pop().unwrap_or_default()
     }

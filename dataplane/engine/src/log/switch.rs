@@ -42,6 +42,8 @@ pub(super) struct Switch<'a, E, C: Chunks> {
     pub tail: &'a [Op],
     /// The number of replicas that the new run must have.
     pub min_replicas: usize,
+    /// True if the lane frees slots as soon as it has switched, so that the new segment may take the last slots of a store.
+    pub frees_slots: bool,
     /// Collects the stores on which an attempt has failed.
     pub failed_stores: &'a Cell<StoreSet>,
 }
@@ -105,7 +107,7 @@ impl<E: Env, C: Chunks> Switch<'_, E, C> {
             }
             let created = segments.create_until(
                 segments.timer(),
-                Reserve::Log,
+                if self.frees_slots { Reserve::Log } else { Reserve::Switch },
                 SegmentKind::Log,
                 segments.epoch(),
                 stores,

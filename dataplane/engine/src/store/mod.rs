@@ -129,7 +129,7 @@ pub(crate) struct StoreInner<E, D> {
     /// Slots that compaction has borrowed and not yet returned. They count towards the reserve, so that other
     /// writers keep the free space they had.
     borrowed_slots: Cell<u32>,
-    /// The chunk that was last granted with [`Reserve::Log`], and when.
+    /// The chunk that was last granted with [`Reserve::Switch`] or [`Reserve::Log`], and when.
     last_log_grant: Cell<Option<(ChunkId, Instant)>>,
     /// Number of chunk creations that were requested since the store was opened.
     creations: Cell<u64>,
@@ -355,7 +355,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         let (withheld, priority) = match reserve {
             Reserve::None => (self.inner.withheld_slots(), Priority::Data),
             Reserve::Gc => (self.inner.withheld_from(id.kind), Priority::of(id.kind)),
-            Reserve::Log => (self.inner.admit_log(id), self.inner.log_priority(id, epoch)),
+            Reserve::Switch | Reserve::Log => {
+                (self.inner.admit_log(id, reserve), self.inner.log_priority(id, epoch))
+            }
         };
         let label = Label { id, epoch, secret };
         self.inner.creations.update(|count| count + 1);

@@ -1,7 +1,7 @@
 //! The GC reserve: slots set aside for checkpoints, compaction and changes that free space.
 //!
-//! Only the log may take the last slots, for a switch or a marker. Checkpoints may use the rest of the reserve, the others
-//! only part of it. `tests/models/space.pml` shows why. Slots taken by compaction are
+//! Only a log segment that lets its lane free slots at once may take the last slots. Checkpoints and other switches may use the rest
+//! of the reserve, and other work only a part of it. `tests/models/space.pml` shows why. Slots taken by compaction are
 //! *borrowed*: they count towards the reserve until as many slots have been freed, so that host writes keep
 //! the free space they had. Slots taken by checkpoints shrink the reserve until other slots are freed, so
 //! that compaction gets its share of the remainder even after a checkpoint has used most of it.
@@ -11,6 +11,7 @@ use std::time::Duration;
 use ashlar_env::{Env, Instant};
 
 use super::StoreInner;
+use crate::chunks::Reserve;
 use crate::ids::{ChunkId, SegmentKind};
 
 /// Minimum number of reserve slots available to compaction: enough for one round.
@@ -35,10 +36,13 @@ pub(crate) fn compaction_slots(reserve_slots: u32) -> u32 {
 impl<E: Env, D> StoreInner<E, D> {
     /// Returns the number of slots that `id`, the log segment of a switch or a marker, may not use.
     ///
-    /// Without that segment the lane could neither be used nor free any space, so it may take the last slot. But a
-    /// lane frees its previous segment only with a checkpoint, for which the logs of other lanes must leave room.
+    /// The last slots are only for [`Reserve::Log`]. Suppose that an interrupted checkpoint of lane X has taken all other slots, and
+    /// that X may delete those chunks only after its switch. If lane Y took the last slot, Y would find no slot for the checkpoint
+    /// that returns it, and X would never switch.
+    ///
+    /// A lane frees its previous segment only with a checkpoint, for which the logs of other lanes must leave room for a while.
     /// A lane that has failed to create its segment on all replicas has deleted it, and needs no checkpoint.
-    pub fn admit_log(&self, id: ChunkId) -> u32 {
+    pub fn admit_log(&self, id: ChunkId, reserve: Reserve) -> u32 {
         let (now, table) = (self.env.now(), self.table.borrow());
         let is_recent = |(other, at): (ChunkId, Instant)| {
             other.lane != id.lane
@@ -47,7 +51,8 @@ impl<E: Env, D> StoreInner<E, D> {
         };
         let withheld = match self.last_log_grant.get().is_some_and(is_recent) {
             true => self.log_slots() + CHECKPOINT_SLOTS_MIN.min(self.reserve_slots_target.get() / 3),
-            false => 0,
+            false if reserve == Reserve::Log => 0,
+            false => self.log_slots(),
         };
         if table.available() as u32 > withheld {
             self.last_log_grant.set(Some((id, now)));

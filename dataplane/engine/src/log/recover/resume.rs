@@ -54,6 +54,7 @@ impl<C: Chunks> ReadLog<C> {
         let run = self.switch(env, coordinator, is_unlisted).await?;
         let may_sweep = run.is_some() || self.may_sweep || self.planted.sweep_before_switch();
         let mut postponed = PostponedTail::default();
+        postponed.frees_slots = run.is_none() && self.frees_slots_after_switch(is_unlisted).await;
         if run.is_none() && self.planted.end_by_successor() {
             self.commit(coordinator, self.record.ending_at(self.segments.next_version(), self.tail_start))
                 .await?;
@@ -112,7 +113,7 @@ impl<C: Chunks> ReadLog<C> {
         if may_commit_limit && self.segments.redundancy(with_space) < self.segments.configured_minimum() {
             return Ok(None);
         }
-        match self.start_run(env).await {
+        match self.start_run(env, self.planted.any_switch_takes_last_slots()).await {
             Err(RecoverError::Full) if self.planted.no_sweep_before_switch() => return Ok(None),
             Err(RecoverError::Full) => {}
             outcome => return outcome.map(Some),
@@ -139,10 +140,26 @@ impl<C: Chunks> ReadLog<C> {
         deleted.map_err(|error| ReplicaError { store_number: 0, error })?;
         // A chunk on a device that hangs cannot be deleted, which suspends its store. That store may have other devices.
         self.segments.resume_if_needed();
-        match self.start_run(env).await {
+        // Without a limit the switch cannot be postponed, and the lane would stay closed.
+        let may_take_last_slots = !may_commit_limit || self.frees_slots_after_switch(is_unlisted).await;
+        match self.start_run(env, may_take_last_slots).await {
             Err(RecoverError::Full) if may_commit_limit => Ok(None),
             outcome => outcome.map(Some),
         }
+    }
+
+    /// Returns true if the lane has chunks that it deletes as soon as it has switched: runs that the switch drops, or garbage.
+    async fn frees_slots_after_switch(&self, is_unlisted: &dyn Fn(ChunkId) -> bool) -> bool {
+        let is_freed = |at, stat: &ChunkStat| {
+            let ChunkId { kind, segment, .. } = stat.id;
+            let is_unneeded = match self.walked.iter().any(|walked| walked.segment == segment) {
+                true => segment > self.tail_start.segment,
+                // The sweep of the shards is not part of a takeover.
+                false => kind != SegmentKind::Shard && is_unlisted(stat.id),
+            };
+            is_unneeded && !self.segments.may_prove_rollback(at, stat)
+        };
+        self.planted.any_switch_takes_last_slots() || !self.segments.list(is_freed).await.is_empty()
     }
 
     /// Returns true if the coordinator has permitted this takeover although it has reached too few stores.
@@ -150,7 +167,7 @@ impl<C: Chunks> ReadLog<C> {
         self.segments.redundancy(self.segments.writable()) < self.segments.configured_minimum()
     }
 
-    async fn start_run(&self, env: &impl Env) -> Result<NewRun<C::Chunk>, RecoverError> {
+    async fn start_run(&self, env: &impl Env, frees_slots: bool) -> Result<NewRun<C::Chunk>, RecoverError> {
         let segments = &self.segments;
         let min_replicas = if self.lacks_stores() { 1 } else { segments.min_replicas() };
         let switch = Switch {
@@ -161,6 +178,7 @@ impl<C: Chunks> ReadLog<C> {
             previous_header: &self.tail_start_header,
             min_replicas,
             tail: &self.tail,
+            frees_slots,
             failed_stores: &Cell::default(),
         };
         Ok(switch.start_run(segments.visible(), IfFull::Fail).await?)

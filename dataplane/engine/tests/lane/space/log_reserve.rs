@@ -4,14 +4,14 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{LaneId, LaneKey, SegmentKind};
+use ashlar_engine::chunks::{Chunks, Reserve};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SegmentSecret};
 use ashlar_engine::log::{Coordinator, LocalCoordinator, Planted};
 use ashlar_env::Clock;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::join::join;
 use ashlar_env::units::ByteRange;
-use ashlar_sim::Crash;
+use ashlar_sim::{Crash, DiskGeometry};
 
 use crate::harness::helpers::{filled, id, read, run_on_driver_node, write};
 use crate::harness::world::{LANE, SimLane, Store, World, take_all_slots, take_slots};
@@ -99,14 +99,19 @@ fn recovery_from_the_disks_finds_the_last_checkpoint_of_a_full_pool() {
 }
 
 #[test]
-fn takeover_switches_although_checkpoints_have_taken_all_they_can() {
+fn lane_without_garbage_serves_reads_until_other_checkpoints_have_freed_slots() {
     run_on_driver_node(|world| async move {
         let stores = world.format().await;
         fill(&world, &stores, &[LANE]).await;
-        take_all_slots(&stores[0]).await;
+        let taken = take_all_slots(&stores[0]).await;
         world.restart(Crash::Power);
-        let (lane, _) = world.open().await.unwrap();
-        assert_eq!(world.commits.record(LANE).unwrap().last_run().epoch, lane.epoch());
+        let stores = world.stores().await;
+        let lane = world.open_lane(&stores, LANE).await.unwrap();
+        assert_eq!(read(&lane, 1, 0, 4096).await, filled(4096, 1)[..]);
+        for id in taken {
+            stores[0].delete(id, Epoch(1)).await.unwrap();
+        }
+        assert!(writes_resume(&world, &[lane]).await);
     });
 }
 
@@ -139,22 +144,64 @@ fn writes_resume_after_any_number_of_crashes_on_a_full_pool() {
     run_on_driver_node(|world| async move { assert!(crash_during_checkpoints(world).await) });
 }
 
-/// One lane crashes in a checkpoint that has taken all it can, and another lane then takes the slot of the log. Returns true if
-/// writes resume.
-async fn take_the_slot_of_a_lane_with_garbage(world: World) -> bool {
-    let stores = world.format().await;
-    fill(&world, &stores, &[LANE, OTHER]).await;
-    take_slots(&stores[0], LANE, SegmentKind::Map).await;
+/// Lets each owner of a full lane log an unmap and crash, more often than the reserve has slots. Returns true if writes resume.
+async fn crash_after_each_unmap(world: World) -> bool {
+    fill(&world, &world.format().await, &[LANE]).await;
+    for nth in 0..30 {
+        world.restart(Crash::Power);
+        let (lane, _) = world.open().await.unwrap();
+        let disk = lane.disk(1, 4096);
+        // The second unmap proves that the first was acknowledged, so that the next takeover cannot drop the run.
+        for block in [2 * nth, 2 * nth + 1] {
+            let _ = disk.discard(ByteRange { start: block * 4 * PIECE_BYTES as u64, len: 4096 }).await;
+        }
+    }
     world.restart(Crash::Power);
-    let stores = world.stores().await;
-    let lanes =
-        [world.open_lane(&stores, OTHER).await.unwrap(), world.open_lane(&stores, LANE).await.unwrap()];
-    writes_resume(&world, &lanes).await
+    writes_resume(&world, &[world.open().await.unwrap().0]).await
+}
+
+#[test]
+fn writes_resume_after_any_number_of_owners_that_log_an_unmap_on_a_full_pool() {
+    run_on_driver_node(|world| async move { assert!(crash_after_each_unmap(world).await) });
+}
+
+/// A lane crashes in a checkpoint that has taken all it can, while another lane has the last slot. Returns true if writes resume.
+async fn crash_while_the_last_slot_is_taken(world: World) -> bool {
+    let stores = world.format().await;
+    fill(&world, &stores, &[LANE]).await;
+    take_slots(&stores[0], LANE, SegmentKind::Map).await;
+    let id = ChunkId::original(OTHER, SegmentId(1), SegmentKind::Log, 0);
+    sleep(&world, Duration::from_secs(6)).await;
+    stores[0].create_reserved(id, Epoch(1), SegmentSecret::NONE, Reserve::Log).await.unwrap();
+    world.restart(Crash::Power);
+    writes_resume(&world, &[world.open().await.unwrap().0]).await
 }
 
 #[test]
 fn lane_that_finds_no_slot_frees_one_of_its_own() {
-    run_on_driver_node(|world| async move { assert!(take_the_slot_of_a_lane_with_garbage(world).await) });
+    run_on_driver_node(|world| async move { assert!(crash_while_the_last_slot_is_taken(world).await) });
+}
+
+/// A lane crashes in a checkpoint that has taken all it can. One of the three devices then stays missing, so the lane may delete
+/// those chunks only after its switch. Another lane opens first. Returns true if writes resume.
+async fn open_a_lane_with_garbage_last(template: World) -> bool {
+    let mut world =
+        World::with_disks(&template.control, template.config, &[DiskGeometry::of_bytes(8 << 20); 3]);
+    (world.slot_bytes, world.replicas) = (template.slot_bytes, 2);
+    let stores = world.format().await;
+    fill(&world, &stores, &[LANE, OTHER]).await;
+    take_slots(&stores[0], LANE, SegmentKind::Map).await;
+    world.restart(Crash::Power);
+    world.absent.borrow_mut().insert(2);
+    let stores = world.stores().await;
+    let other = world.open_lane(&stores, OTHER).await.unwrap();
+    sleep(&world, Duration::from_secs(10)).await;
+    writes_resume(&world, &[other, world.open_lane(&stores, LANE).await.unwrap()]).await
+}
+
+#[test]
+fn the_last_slots_are_left_to_the_lane_that_has_garbage() {
+    run_on_driver_node(|world| async move { assert!(open_a_lane_with_garbage_last(world).await) });
 }
 
 #[test]
@@ -215,5 +262,18 @@ fn keeping_empty_runs_is_detected() {
 #[test]
 fn takeover_that_frees_no_slot_is_detected() {
     let planted = Planted { no_sweep_before_switch: true, ..Planted::default() };
-    assert_detected(planted, take_the_slot_of_a_lane_with_garbage);
+    assert_detected(planted, crash_while_the_last_slot_is_taken);
+}
+
+#[test]
+fn unlimited_runs_on_a_full_pool_are_detected() {
+    assert_detected(Planted { unlimited_runs_when_full: true, ..Planted::default() }, crash_after_each_unmap);
+}
+
+#[test]
+fn taking_the_last_slots_without_garbage_is_detected() {
+    assert_detected(
+        Planted { any_switch_takes_last_slots: true, ..Planted::default() },
+        open_a_lane_with_garbage_last,
+    );
 }
