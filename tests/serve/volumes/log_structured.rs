@@ -544,7 +544,8 @@ fn lose_a_listed_volume(options: &[&str]) {
     assert!(Command::new("cp").arg("--sparse=always").args([&disk, &copy]).status().unwrap().success());
     create(&node, "vm/b");
     node.crash();
-    fs::rename(&copy, &disk).unwrap();
+    // The file keeps its identity, like a disk that has lost writes.
+    assert!(Command::new("cp").arg("--sparse=always").args([&copy, &disk]).status().unwrap().success());
 
     let mut command = dir.command();
     command.args(options);
@@ -580,6 +581,26 @@ fn a_deleted_device_file_fails_and_its_data_can_be_moved() {
     cli_ok(&node, &["device", "remove", path, "--yes", "--watch"]);
     node.stop();
     dir.start().connect("t").assert_has(1, 0, 0xA0);
+}
+
+#[test]
+fn a_copy_that_replaced_a_renamed_device_file_is_used_only_when_accepted() {
+    let dir = NodeDir::new();
+    let node = start(&dir);
+    create(&node, "db");
+    node.target("t", &["db"]);
+    node.connect("t").put(1, 0, 0xA0);
+    let [disk, original] = ["disk0", "original"].map(|name| dir.path(name));
+    fs::rename(&disk, &original).unwrap();
+    assert!(Command::new("cp").arg("--sparse=always").args([&original, &disk]).status().unwrap().success());
+    node.connect("t").put(1, 0, 0xB0);
+    node.crash();
+
+    let node = dir.start();
+    node.await_finding(&codes::devices::DEVICE_UNCONFIRMED);
+    fs::rename(&original, &disk).unwrap();
+    cli_ok(&node, &["status", "--watch", "--exit-code"]);
+    node.connect("t").assert_has(1, 0, 0xB0);
 }
 
 #[test]

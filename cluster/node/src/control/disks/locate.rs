@@ -219,12 +219,11 @@ pub(super) fn possible_copy(device: &Device, probe: &Probe, configured: &[String
     let is_device = match (device.identity.matches(&probe.disk.identity), probe.disk.is_block) {
         (Some(true), _) => true,
         (Some(false), true) => false,
-        // Replacing the file of a running node fails the device, but only after hosts have written to the deleted file.
-        // Nothing in the copy shows that those writes are missing, so only an operator may accept the copy.
-        (Some(false), false) if device.failure.is_some() => {
+        // A copy that was made while the node ran lacks the later writes, and nothing in the copy shows that. The node may
+        // not have noticed that its file was replaced, so only an operator may accept the copy.
+        (Some(false), false) if is_at_recorded_path || device.failure.is_some() => {
             return Some(format!(
-                "the device has failed, and {} is a copy of its file. A copy that was made while the node was running \
-                 lacks the later writes",
+                "{} is a copy of its file. A copy that was made while the node was running lacks the later writes",
                 probe.path
             ));
         }
@@ -550,7 +549,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_copy_of_a_file_is_adopted_only_where_the_operator_has_put_the_device() {
+    fn a_copy_of_a_file_is_adopted_only_at_a_path_that_the_operator_has_newly_configured() {
         let device = Device { former_paths: vec!["/old".into()], ..device("/new", "A") };
         let locate = |path, name, configured: &[&str]| {
             let files = changed(scan(&[(path, name, OURS)]), |probe| {
@@ -563,7 +562,7 @@ pub(super) mod tests {
         assert_unconfirmed(&locate("/third", "B", &[]));
         assert_unconfirmed(&locate("/third", "B", &["/new", "/third"]));
         assert_eq!(locate("/third", "B", &["/third"]), "at /third");
-        assert_eq!(locate("/new", "B", &[]), "at /new");
+        assert_unconfirmed(&locate("/new", "B", &["/new"]));
         assert_eq!(locate("/old", "A", &[]), "at /old");
     }
 
