@@ -8,12 +8,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use ashlar_member::{Bytes, Committed, Incarnation, Input, NodeId, Notice, StateMachine};
-use ashlar_state::{OFFER_BYTES_MAX, Position, State};
+use ashlar_state::{ClusterSecret, OFFER_BYTES_MAX, Position, State};
 use uuid::Uuid;
 
 use crate::machine::{ControlMachine, Step};
 
-const POSITION_BYTES: usize = 48;
+const POSITION_BYTES: usize = 64;
 
 /// The size of an input without the data of a command, in bytes.
 const INPUT_HEADER_BYTES: usize = 17;
@@ -126,8 +126,15 @@ fn decompress(compressed: &[u8]) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-fn encode_position(Position { cluster, history, revision, applied }: &Position) -> Vec<u8> {
-    [&cluster.as_bytes()[..], history.as_bytes(), &revision.to_le_bytes(), &applied.to_le_bytes()].concat()
+fn encode_position(Position { cluster, secret, history, revision, applied }: &Position) -> Vec<u8> {
+    [
+        &cluster.as_bytes()[..],
+        secret.0.as_bytes(),
+        history.as_bytes(),
+        &revision.to_le_bytes(),
+        &applied.to_le_bytes(),
+    ]
+    .concat()
 }
 
 fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
@@ -140,9 +147,11 @@ fn take_u64(bytes: &mut &[u8]) -> Option<u64> {
 
 /// Returns the position of a payload, and its body.
 fn split(mut bytes: &[u8]) -> Option<(Position, &[u8])> {
-    let (cluster, history) = (Uuid::from_bytes(take(&mut bytes)?), Uuid::from_bytes(take(&mut bytes)?));
+    let cluster = Uuid::from_bytes(take(&mut bytes)?);
+    let secret = ClusterSecret(Uuid::from_bytes(take(&mut bytes)?));
+    let history = Uuid::from_bytes(take(&mut bytes)?);
     let (revision, applied) = (take_u64(&mut bytes)?, take_u64(&mut bytes)?);
-    Some((Position { cluster, history, revision, applied }, bytes))
+    Some((Position { cluster, secret, history, revision, applied }, bytes))
 }
 
 fn encode_input(input: &Input) -> Vec<u8> {

@@ -10,7 +10,8 @@ use uuid::Uuid;
 
 use crate::error::{conflict, ensure, truncate_failure};
 use crate::{
-    ApiErrorKind, DEVICES_MAX, DescribedGroup, Group, GroupId, Map, NodeId, Position, Reason, SecretHash,
+    ApiErrorKind, ClusterSecret, DEVICES_MAX, DescribedGroup, Group, GroupId, Map, NodeId, Position, Reason,
+    SecretHash,
 };
 
 /// Maximum size of a state that a node offers, in bytes.
@@ -25,6 +26,7 @@ const PROBLEMS_MAX: usize = 16;
 pub struct History {
     /// Nil until the cluster is created, or a recovery has found a state.
     cluster: Uuid,
+    secret: ClusterSecret,
     /// The id of the quorum that has created the cluster, or has completed the last recovery.
     id: Uuid,
     revision: u64,
@@ -143,7 +145,8 @@ impl History {
     pub fn includes(&self, position: &Position) -> bool {
         let own = (position.history == self.id).then_some(self.revision);
         let last = own.or_else(|| self.ancestors.get(&position.history).copied());
-        position.cluster == self.cluster && last.is_some_and(|last| position.revision <= last)
+        (position.cluster, position.secret) == (self.cluster, self.secret)
+            && last.is_some_and(|last| position.revision <= last)
     }
 
     /// Returns true if the devices of `node` may have lanes that the state should list, but does not.
@@ -171,11 +174,13 @@ impl History {
     pub(crate) fn position(&self, applied: u64) -> Position {
         let (revision, applied) =
             self.recovery().map_or((self.revision, applied), |it| (it.revision, it.applied));
-        Position { cluster: self.cluster, history: self.id, revision, applied }
+        Position { cluster: self.cluster, secret: self.secret, history: self.id, revision, applied }
     }
 
-    /// Starts the first history, of the cluster that the quorum `id` creates.
-    pub(crate) fn create(&mut self, id: Uuid) {
+    /// Starts the first history, of the cluster that the quorum `id` creates. Its secret derives from the secret `key`.
+    pub(crate) fn create(&mut self, id: Uuid, key: SecretHash) {
+        let hash = SecretHash::of(&[&b"ashlar cluster secret "[..], &key.0].concat());
+        self.secret = ClusterSecret(Uuid::from_bytes(*hash.0.first_chunk().expect("a hash has 32 bytes")));
         (self.cluster, self.id) = (id, id);
     }
 
@@ -276,7 +281,7 @@ impl History {
     pub(crate) fn has_seen(&self, description: &DescribedGroup) -> bool {
         let (history, revision) = (description.history, description.group.revision);
         let is_included = !(self.has_overruled_devices && history == self.id)
-            && self.includes(&Position { cluster: self.cluster, history, revision, applied: 0 });
+            && self.includes(&Position { history, revision, ..self.position(0) });
         is_included || self.listed_groups.contains_key(&description.id())
     }
 

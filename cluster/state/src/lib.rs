@@ -69,7 +69,7 @@ pub use model::cluster::project::{
     PROJECT_OBJECTS_DEFAULT, PROJECTS_MAX, Project, ProjectAction, ProjectLimits, ProjectUsage,
     SNAPSHOTS_PER_OBJECT,
 };
-pub use model::cluster::recovery::{DeviceFinding, Position, RecoveryAction, Unlisted};
+pub use model::cluster::recovery::{ClusterSecret, DeviceFinding, Position, RecoveryAction, Unlisted};
 pub use model::cluster::rotation::{
     ApiIssuer, ApiIssuers, CaRotation, KeyRotation, RotationAction, Rotations,
 };

@@ -70,12 +70,15 @@ impl<E: Env> Recovery<'_, E> {
         let (mut copies, mut problems) = storage.find_state_copies(&self.replica.state()).await;
         let position = |copy: &FoundCopy| state_copy::position_of(&copy.payloads);
         let identified = copies.iter().filter(|copy| copy.is_identified);
-        let clusters: BTreeSet<_> = identified.filter_map(|copy| Some(position(copy)?.cluster)).collect();
+        let clusters: BTreeSet<_> =
+            identified.filter_map(position).map(|it| (it.cluster, it.secret)).collect();
         if clusters.len() > 1 && self.replica.state().history().cluster().is_none() {
             let describe =
                 |copy: &FoundCopy| Some(format!("{} of cluster {}", copy.path, position(copy)?.cluster));
             let disks = copies.iter().filter_map(describe).collect::<Vec<_>>().join(", ");
-            problems.push(format!("the disks belong to several clusters: {disks}"));
+            problems.push(format!(
+                "the disks belong to several clusters, or a host has forged one of them: {disks}"
+            ));
             copies.clear();
         }
         let rank =
@@ -113,6 +116,12 @@ impl<E: Env> Recovery<'_, E> {
         };
         if state.history().cluster().is_some_and(|cluster| cluster != position.cluster) {
             return Ok(Err(format!("it belongs to cluster {}", position.cluster)));
+        }
+        if state.history().cluster().is_some() && state.position().secret != position.secret {
+            return Ok(Err(
+                "its control state lacks the secret of this cluster, so a host may have written it"
+                    .to_owned(),
+            ));
         }
         if let Some(defect) = self.rejected.get(&device) {
             return Ok(Err(defect.clone()));

@@ -28,7 +28,8 @@ impl State {
         let (mut after, id) = (self.clone(), bootstrap_node.node_id);
         after.begin_recovery(None);
         if !after.history.is_recovering() {
-            after.history.create(cluster.id);
+            let wrapped = || Reason::new(ApiErrorKind::Invalid, "the key of a new cluster's CA is wrapped");
+            after.history.create(cluster.id, cluster.tag_key().ok_or_else(wrapped)?);
         }
         let named = self.membership.find_node(&bootstrap_node.name).ok();
         let former = self.membership.nodes().get(&id).or(named).cloned();

@@ -47,7 +47,7 @@ impl State {
         let own = self.position();
         match self.history.cluster() {
             None => !position.cluster.is_nil(),
-            Some(cluster) if cluster != position.cluster => false,
+            Some(_) if (own.cluster, own.secret) != (position.cluster, position.secret) => false,
             Some(_) if position.history == own.history => {
                 (position.revision, position.applied) > (own.revision, own.applied)
             }

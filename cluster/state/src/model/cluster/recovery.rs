@@ -7,11 +7,25 @@ use uuid::Uuid;
 
 use crate::{DescribedGroup, GroupId, Name, NodeId, VolumeId};
 
+/// Tells the copies of a cluster's state from forgeries. The identity of a cluster is public, but only its nodes and devices have this
+/// value. No recovery changes it, and `Debug` redacts it.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ClusterSecret(pub Uuid);
+
+impl std::fmt::Debug for ClusterSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ClusterSecret(..)")
+    }
+}
+
 /// Identifies one version of the control state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Position {
     /// The cluster. No recovery changes it.
     pub cluster: Uuid,
+    /// The secret of that cluster.
+    pub secret: ClusterSecret,
     /// The history, which is new after each recovery.
     pub history: Uuid,
     /// The number of changes of what the devices store, or of where they store it.

@@ -118,6 +118,24 @@ fn flattening_continues_after_a_reinstallation_and_a_recovery() {
 }
 
 #[test]
+fn a_newer_copy_without_the_secret_of_the_cluster_is_not_adopted() {
+    let genuine = cluster_with_db();
+    let mut newer = genuine.clone();
+    perform(&mut newer, N1, create("later"));
+    let secret = genuine.position().secret.0.to_string();
+    let text = String::from_utf8(newer.encode()).unwrap().replace(&secret, &id_of("guess").to_string());
+    let forged = State::decode(text.as_bytes()).unwrap();
+    let mut state = begin(genuine.clone());
+    offer(&mut state, NEW[0], &forged);
+    assert_eq!(state.position().revision, genuine.position().revision);
+    offer(&mut state, NEW[0], &newer);
+    assert_eq!(state.position().revision, newer.position().revision);
+    // If a recovery from bare disks has taken the forgery first, the real devices stop that recovery.
+    assert!(!forged.history().includes(&genuine.position()));
+    assert!(!format!("{:?}", genuine.position()).contains(&secret));
+}
+
+#[test]
 fn copies_of_other_clusters_and_histories_are_not_adopted() {
     let old = cluster_with_db();
     let mut foreign = State::default();
