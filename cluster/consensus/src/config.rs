@@ -107,6 +107,8 @@ pub enum Bug {
     UnlimitedLeaseIgnored,
     /// A leader follows a rejection that is older than the follower's latest acknowledgement.
     LateRejectionRewinds,
+    /// A new leader replicates to a leaving node before it knows whether that node was removed.
+    NewLeaderSendsToRemoved,
 }
 
 /// The enabled bug. Always none without the `testing` feature.

@@ -53,7 +53,7 @@ fn start(storage: &MemoryStorage, now: Instant) -> Option<Node<Counter>> {
     Node::new(config, Stored::load(storage).ok()?, now).ok()
 }
 
-/// Three nodes and the frames between them.
+/// Some nodes and the frames between them.
 pub(crate) struct Cluster {
     pub nodes: Vec<(Node<Counter>, MemoryStorage)>,
     pub frames: VecDeque<(NodeId, Transmit)>,
@@ -62,8 +62,12 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub fn new() -> Self {
+        Self::of(3)
+    }
+
+    pub fn of(nodes: u64) -> Self {
         let mut cluster = Self { nodes: Vec::new(), frames: VecDeque::new(), now: Instant(0) };
-        for id in (1..=3).filter_map(NodeId::new) {
+        for id in (1..=nodes).filter_map(NodeId::new) {
             let mut storage = MemoryStorage::default();
             match id.get() {
                 1 => bootstrap(&mut storage, CLUSTER, "", Counter(0), |_, _| {}).map(drop),
@@ -72,7 +76,7 @@ impl Cluster {
             .expect("an empty store");
             cluster.nodes.push((start(&storage, cluster.now).expect("a valid store"), storage));
         }
-        for _ in 0..2 {
+        for _ in 1..nodes {
             let join = Request::Join(Profile { domain: String::new(), eligible: true });
             cluster.nodes[0].0.propose(cluster.now, join).expect("the first proposals");
         }
@@ -116,7 +120,7 @@ impl Cluster {
 
     pub fn settle(&mut self) {
         for _ in 0..DELIVERIES_MAX {
-            (0..3).for_each(|at| self.persist(at));
+            (0..self.nodes.len()).for_each(|at| self.persist(at));
             self.collect();
             if self.frames.is_empty() {
                 break;

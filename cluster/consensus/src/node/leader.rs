@@ -308,3 +308,91 @@ impl<M: StateMachine> Node<M> {
         leader.heard.keys().copied().filter(has_caught_up).chain([self.identity.node]).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use ashlar_env::Rng;
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::testing::Cluster;
+    use crate::{Config, Request};
+
+    const KEY: &[u8] = b"a key for the remaining members";
+
+    struct Constant(u64);
+
+    impl Rng for Constant {
+        fn random_u64(&self) -> u64 {
+            self.0
+        }
+    }
+
+    /// Persists all writes, and delivers the frames that are in flight for which `passes` accepts the sender and the receiver.
+    /// Returns true if node 4 has received the [`KEY`].
+    fn exchange(cluster: &mut Cluster, passes: impl Fn(u64, u64) -> bool) -> bool {
+        (0..4).for_each(|at| cluster.persist(at));
+        cluster.collect();
+        let mut has_leaked = false;
+        for (from, transmit) in std::mem::take(&mut cluster.frames) {
+            let to = transmit.to.get();
+            if passes(from.get(), to) {
+                has_leaked |= to == 4 && transmit.frame.windows(KEY.len()).any(|bytes| bytes == KEY);
+                cluster.deliver(from, to, &transmit.frame);
+            }
+        }
+        has_leaked
+    }
+
+    /// Node 1 commits the removal of node 4, and fails before any other node learns of that commit. Node 2 becomes the leader,
+    /// and appends a key. Returns true if node 4 receives that key.
+    fn leaks_to_a_removed_node(planted: Option<Bug>) -> bool {
+        let mut cluster = Cluster::of(4);
+        let removed = NodeId::new(4).unwrap();
+        (0..100).for_each(|_| cluster.tick());
+        cluster.settle();
+        cluster.nodes[1].0.planted = Config { planted, ..Config::default() }.planted();
+        cluster.nodes[0].0.propose(cluster.now, Request::Remove(removed)).unwrap();
+        let knows = |cluster: &Cluster, at: usize| cluster.nodes[at].0.members().is_removed(removed);
+        for round in 0.. {
+            assert!(round < 10_000, "the removal is not committed");
+            exchange(&mut cluster, |_, _| true);
+            if knows(&cluster, 0) {
+                break;
+            }
+            if round % 10 == 0 {
+                cluster.now = cluster.now.plus(crate::config::TICK);
+                cluster.nodes.iter_mut().for_each(|(node, _)| node.tick(cluster.now, &Constant(0)));
+            }
+        }
+        assert!(!knows(&cluster, 1) && !knows(&cluster, 2));
+
+        let mut has_leaked = false;
+        for round in 0..2000 {
+            if round % 10 == 0 {
+                cluster.now = cluster.now.plus(crate::config::TICK);
+                // Node 2 has the shortest election timeout.
+                cluster.nodes[1].0.tick(cluster.now, &Constant(0));
+                cluster.nodes[2].0.tick(cluster.now, &Constant(u64::MAX));
+            }
+            let was_leader = cluster.nodes[1].0.leader.is_some();
+            // Once node 2 leads, node 3 is slow to answer.
+            has_leaked |=
+                exchange(&mut cluster, |from, to| from != 1 && to != 1 && !(was_leader && from == 3));
+            if !was_leader && cluster.nodes[1].0.leader.is_some() {
+                cluster.nodes[1].0.propose(cluster.now, Request::Command(Bytes::from_static(KEY))).unwrap();
+                for _ in 0..10 {
+                    has_leaked |= exchange(&mut cluster, |from, to| from != 1 && to != 1 && from != 3);
+                }
+                return has_leaked;
+            }
+        }
+        panic!("node 2 has not become the leader");
+    }
+
+    #[test]
+    fn a_new_leader_sends_no_entry_to_a_node_whose_removal_it_has_not_applied() {
+        assert!(!leaks_to_a_removed_node(None));
+        assert!(leaks_to_a_removed_node(Some(Bug::NewLeaderSendsToRemoved)));
+    }
+}

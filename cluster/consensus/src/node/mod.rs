@@ -612,10 +612,23 @@ impl<M: StateMachine> Node<M> {
         }
     }
 
+    /// Returns true if the removal of `node` may be committed, although this leader has not applied it.
+    ///
+    /// Suppose that leader A commits the removal of D, and fails before B learns of that commit. B becomes the leader, and still lists
+    /// D. The entries after a removal can have new keys, so B sends D nothing until B has applied an entry of its own term, and thus all
+    /// earlier ones. B does know that D is leaving and has no vote, because both were committed before the removal was appended.
+    fn may_be_removed(&self, node: NodeId) -> bool {
+        self.replica.term() < self.raw.raft.term
+            && self.members().get(node).is_some_and(|member| member.leaving && !member.voter)
+            && !self.planted.is(Bug::NewLeaderSendsToRemoved)
+    }
+
     fn send_raft(&mut self, message: eraftpb::Message) {
         let to = NodeId::new(message.to).expect("Raft addresses known nodes");
         let batch = match message.msg_type {
             MessageType::MsgSnapshot => return self.request_transfer(to),
+            // Raft sends the entries again after the next heartbeat.
+            MessageType::MsgAppend if self.may_be_removed(to) => return,
             // These promise nothing. A heartbeat response only shows that the sender has not voted in a later term.
             MessageType::MsgHeartbeatResponse
             | MessageType::MsgRequestPreVote
