@@ -10,7 +10,7 @@
 //! | `backup` | backup jobs and schedules, at a low priority |
 //! | `master-keys` | reads the master keys again, if the node has any |
 //! | `resolver` | looks up `[cluster] peers`, if there are any |
-//! | `watchdog` | liveness reports to systemd, if that started the node |
+//! | `watchdog` | reports the liveness of the reactors to systemd, or aborts the node if one hangs |
 
 mod api;
 pub(crate) mod log;

@@ -1,4 +1,5 @@
-//! Reports readiness and liveness to systemd, by the protocol of sd_notify(3).
+//! Reports readiness and liveness to systemd, by the protocol of sd_notify(3). Without systemd's watchdog, as in a container, a
+//! node that is not live aborts, so that its supervisor starts it again.
 //!
 //! Liveness means that every reactor runs tasks. It does not depend on disks or on a quorum, because a restart
 //! restores neither.
@@ -13,12 +14,14 @@ use ashlar_platform::{Message, Watchdog};
 
 /// Maximum interval between two probes of the reactors.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// How long a reactor may hang, unless systemd sets that time.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 /// Minimum number of probes per watchdog timeout.
 const PROBES_PER_TIMEOUT: u32 = 4;
 /// How long startup may continue after an answered probe: 5 minutes, because recovery can occupy a reactor.
 const STARTUP_EXTENSION_US: u32 = 300_000_000;
 
-/// The node's connection to its service manager. Does nothing unless `NOTIFY_SOCKET` is set.
+/// The node's watchdog, and its connection to the service manager. Reports nothing unless `NOTIFY_SOCKET` is set.
 pub(super) struct ServiceManager {
     /// Reports the end of startup to the watchdog thread. Dropping it ends that thread.
     started: Sender<()>,
@@ -28,11 +31,7 @@ impl ServiceManager {
     /// Starts the thread that reports the liveness of the reactors.
     pub fn start(watchdog: Watchdog<Message>) -> io::Result<Self> {
         let (started, on_started) = channel();
-        if std::env::var_os("NOTIFY_SOCKET").is_some() {
-            std::thread::Builder::new()
-                .name("watchdog".into())
-                .spawn(move || watch(&watchdog, &on_started))?;
-        }
+        std::thread::Builder::new().name("watchdog".into()).spawn(move || watch(&watchdog, &on_started))?;
         Ok(Self { started })
     }
 
@@ -62,9 +61,14 @@ impl ServiceManager {
 
 /// Extends the start timeout, and later resets the watchdog timer, each time that all reactors have answered a probe.
 fn watch(watchdog: &Watchdog<Message>, started: &Receiver<()>) {
-    let timeout = sd_notify::watchdog_enabled().unwrap_or(Duration::MAX);
+    let systemd_timeout = sd_notify::watchdog_enabled();
+    let is_supervised = systemd_timeout.is_some() && std::env::var_os("NOTIFY_SOCKET").is_some();
+    let timeout = systemd_timeout.unwrap_or(TIMEOUT_DEFAULT);
     let interval = PROBE_INTERVAL_MAX.min(timeout / PROBES_PER_TIMEOUT);
-    let (mut since, mut is_starting) = (Instant::now(), true);
+    let mut since = Instant::now();
+    let mut is_starting = true;
+    // Intervals are counted, and not measured, because a pause of the whole process says nothing about a reactor.
+    let mut hung_for = Duration::ZERO;
     loop {
         // Sends the probes, which have one interval to complete.
         watchdog.probe(since);
@@ -76,15 +80,27 @@ fn watch(watchdog: &Watchdog<Message>, started: &Receiver<()>) {
         match watchdog.probe(since) {
             None => {
                 since = Instant::now();
+                hung_for = Duration::ZERO;
                 notify(&[match is_starting {
                     true => NotifyState::ExtendTimeoutUsec(STARTUP_EXTENSION_US),
                     false => NotifyState::Watchdog,
                 }]);
             }
-            Some(hung) if !is_starting && hung.waited > timeout / 2 => {
-                tracing::error!(reactor = hung.reactor, waited = ?hung.waited, "a reactor is not responding");
+            Some(_) if is_starting => {}
+            Some(hung) => {
+                hung_for += interval;
+                if hung_for > timeout / 2 {
+                    tracing::error!(reactor = hung.reactor, waited = ?hung.waited, "a reactor is not responding");
+                }
+                if hung_for >= timeout && !is_supervised {
+                    tracing::error!(
+                        "the node aborts, and must be started again; no acknowledged write is lost"
+                    );
+                    // Another thread writes the log. An orderly shutdown would wait for the hung reactor.
+                    std::thread::sleep(interval);
+                    std::process::abort();
+                }
             }
-            Some(_) => {}
         }
     }
 }

@@ -107,6 +107,25 @@ fn the_watchdog_is_reset_only_while_every_reactor_runs() {
 }
 
 #[test]
+fn a_node_without_systemd_aborts_while_a_reactor_hangs() {
+    let dir = NodeDir::new();
+    let (_manager, mut command) = Manager::new(&dir);
+    command.env_remove("NOTIFY_SOCKET").env("WATCHDOG_USEC", "4000000");
+    let node = dir.start_with(command);
+    let Some(mut tracer) = freeze(&node, "reactor-0") else {
+        assert!(std::env::var_os("ASHLAR_GATE").is_none(), "ptrace is not permitted");
+        return eprintln!("skipped: ptrace is not permitted");
+    };
+    // The process stays a zombie until the tracer has released the frozen thread.
+    let is_dead = || fs::read_to_string(format!("/proc/{}/status", node.id())).unwrap().contains("State:\tZ");
+    node.wait_until("the node still runs", is_dead);
+    assert!(node.log().contains("the node aborts"), "{}", node.log());
+    tracer.wait().unwrap();
+    drop(node);
+    dir.start().stop();
+}
+
+#[test]
 fn startup_is_extended_while_the_cluster_does_not_answer() {
     let (first, second) = (NodeDir::new(), NodeDir::new());
     let config = fs::read_to_string(second.config()).unwrap();

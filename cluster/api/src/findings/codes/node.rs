@@ -17,7 +17,8 @@ definitions! {
     REACTOR_HUNG = "reactor_hung", Degraded, Node,
     "An I/O thread of a node does not respond. Its CPU is taken by other work, or the thread is stuck. The \
      node gives up its lease if other nodes can serve its groups.",
-    remedy "If the finding lasts, restart the node. Kill its process if it does not stop." [];
+    remedy "If the thread stays stuck for 60 s, the node aborts. Start the node again, unless systemd or a container \
+            runtime does so." [];
 
     LINK_DOWN = "link_down", Degraded, Node,
     "A node cannot connect to another running node. Another node relays the traffic if it offers a better \
