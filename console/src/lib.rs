@@ -1,6 +1,6 @@
 //! The files of the web console, which the binary passes to the API server.
 //!
-//! Browsers run them as they are written; there is no build step. See `docs/design/console.md`.
+//! Browsers run them as they are written; there is no build step. See `docs/design/control-plane.md`.
 
 macro_rules! embed {
     ($($path:literal,)*) => { &[$(($path, include_str!(concat!("../assets/", $path)))),*] };

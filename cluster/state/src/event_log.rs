@@ -1,7 +1,7 @@
 //! The event log: a bounded history of operators' changes and of failures.
 //!
 //! Actors share each class of entries fairly, and nothing evicts a held entry of a destructive change for [`HOLD_MS`].
-//! `docs/design/events-and-schedules.md` has the reasons. No other rule reads the log, so a release may reword the
+//! `docs/design/operations.md` has the reasons. No other rule reads the log, so a release may reword the
 //! messages without a new cluster version.
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
 //! The scale benchmark: the control state, its planner and the consensus protocol of a large cluster, in one
-//! process. `docs/design/scale.md` has the results.
+//! process. `docs/design/cluster-state.md` has the results.
 
 mod cluster;
 pub mod loss;
