@@ -20,7 +20,8 @@ const GAIN_LEVEL: u64 = 2 * POINT;
 pub(super) const WINDOW_NODES: usize = 32;
 
 impl Pass<'_> {
-    /// Returns the part of `nodes` whose turn it is.
+    /// Returns the at most [`WINDOW_NODES`] of `nodes` that this pass examines. Successive passes cover them
+    /// all.
     pub fn window<'n>(&self, nodes: &'n [NodeId]) -> &'n [NodeId] {
         let windows = nodes.len().div_ceil(WINDOW_NODES).max(1) as u64;
         nodes.chunks(WINDOW_NODES).nth((self.seen.pass % windows) as usize).unwrap_or_default()
@@ -28,6 +29,8 @@ impl Pass<'_> {
 
     /// Moves replicas and shards from the fullest nodes to the emptiest, unless more urgent moves are in flight.
     pub fn balance_utilisation(&mut self) {
+        // Balancing would compete with those moves for bandwidth, and they will change the utilisation
+        // anyway.
         if self.most_urgent().is_some_and(|cause| cause < MoveCause::Locality) {
             return;
         }
@@ -42,7 +45,8 @@ impl Pass<'_> {
         for &node in self.window(&sources) {
             self.shed(node, mean, true);
         }
-        // Other moves may have to be corrected later, so they are a last resort, and are made one at a time.
+        // A move that overshoots the mean may have to be corrected later. Such a move is therefore made only
+        // while no other move is in flight or chosen, and thus one at a time.
         for &node in self.window(&sources) {
             if self.most_urgent().is_none() {
                 self.shed(node, mean, false);
@@ -50,8 +54,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Moves one shard or replica off `node` if that improves the balance. With `is_direct`, only if both nodes
-    /// approach the `mean` utilisation, and neither ends up far beyond it.
+    /// Moves one shard or replica off `node` if that improves the balance. With `is_direct`, both nodes must
+    /// also move towards the `mean` utilisation, and end at most half of [`SPREAD_LEVEL`] beyond it.
     fn shed(&mut self, node: NodeId, mean: u64, is_direct: bool) {
         let (state, source) = (self.state, self.node(node));
         let high = source.level();
@@ -63,7 +67,9 @@ impl Pass<'_> {
         order_by_fit(&mut places, source.load.bytes.saturating_sub(source.load.bytes_at(mean / POINT)));
         for Place { name, group, kind, bytes } in places {
             let after = level(&source.load, source.load.bytes.saturating_sub(bytes));
-            // A node of a group that has outgrown it is meant to be full. The owner of a wide group reads its own disks.
+            // Two kinds of store stay where they are. A small group has several copysets only because it has
+            // outgrown a node, which it is then meant to fill. And the owner of a wide group stays in its
+            // copysets, so that it reads from its own disks.
             let (is_wide, is_replica) =
                 (group.used_bytes(kind) > self.settings.spread_bytes, kind == StoreKind::Replicas);
             let is_bound =
@@ -75,6 +81,8 @@ impl Pass<'_> {
             if !self.may_optimise(name, group) || !self.is_at_rest(group) {
                 continue;
             }
+            // The two nodes must not merely trade places, or the next pass would move the replica back. The
+            // destination must end below the source's former level, and the source above the destination's.
             let improves = |view: &NodeView| {
                 let raised = level(&view.load, view.load.bytes.saturating_add(bytes));
                 raised + GAIN_LEVEL <= high
@@ -99,6 +107,8 @@ impl Pass<'_> {
     /// Moves the ownership of groups to replica nodes that own clearly fewer groups.
     pub fn balance_ownership(&mut self) {
         let state = self.state;
+        // Moving one group evens nothing out unless the difference is at least 2. The ratio keeps nodes with
+        // hundreds of groups from pausing I/O for a negligible gain.
         let is_uneven = |high: usize, low: usize| high >= low + 2 && 3 * high > 4 * low;
         let fewest = self.eligible().filter(|(_, view)| view.stored > 0).map(|(_, view)| view.owned).min();
         let mut sources = self

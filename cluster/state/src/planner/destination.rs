@@ -20,14 +20,14 @@ pub(super) struct Request<'a> {
     pub kind: StoreKind,
     /// The node that is replaced.
     pub from: NodeId,
-    /// The number of copysets with `from` that precede the one that changes.
+    /// Selects the copyset that changes, if `from` is in several: 0 is the first copyset with `from`.
     pub skip: u8,
     pub cause: MoveCause,
     /// The size of the data, in bytes.
     pub bytes: u64,
     /// The highest utilisation that the destination may have afterwards, in percent.
     pub percent_max: u64,
-    /// The utilisation that the destination must be below beforehand.
+    /// The utilisation that the destination must be below before the move, in parts per million.
     pub level_max: u64,
     /// Whether the limit of moves in flight applies.
     pub may_wait: bool,
@@ -43,7 +43,8 @@ impl Request<'_> {
         self.group.layout_of(self.kind).copysets_with(self.from).nth(self.skip.into()).unwrap_or(0)
     }
 
-    /// Returns the part of the data that `node` still has from an earlier move, in bytes.
+    /// Returns the size of the group's data that `node` still has from a store that it is giving up, in
+    /// bytes.
     pub fn kept_bytes(&self, node: NodeId) -> u64 {
         match self.group.layout_of(self.kind).regular_store(node) {
             Some(_) => 0,
@@ -58,11 +59,14 @@ pub(super) enum Search {
     Found(NodeId),
     /// A node will be suitable once moves in flight have ended.
     Busy,
+    /// Some nodes are in a permitted failure domain, but lack the space or were not accepted by the caller.
     NoSpace,
+    /// No eligible node is permitted, whatever its free space.
     NoDomain,
 }
 
-/// How much fuller a destination may be than a better one that is busy. More would have to be balanced later.
+/// If the best destination is busy, a search accepts a node that is at most this much fuller, and otherwise
+/// waits. Data on a much fuller node would have to be moved again for balance.
 const EXCESS_LEVEL_MAX: u64 = 4 * POINT;
 
 impl<'a> Pass<'a> {
@@ -91,7 +95,7 @@ impl<'a> Pass<'a> {
         self.skipping(request, 0)
     }
 
-    /// Returns `request` for the copyset that follows `skip` others with its node.
+    /// Returns `request` with another [`Request::skip`], and with the size of the copyset that this selects.
     pub fn skipping<'g>(&self, request: Request<'g>, skip: u8) -> Request<'g> {
         let position = Request { skip, ..request }.position();
         Request {
@@ -111,6 +115,9 @@ impl<'a> Pass<'a> {
             return Search::NoDomain;
         }
         let (mut result, mut has_domain, mut level_max) = (Search::NoDomain, false, request.level_max);
+        // The emptiest node comes first, so the first node that passes all tests is the best. Until then,
+        // `result` has the most hopeful reason for a failure, by which the caller waits or relaxes its
+        // request.
         for (node, view) in self.eligible() {
             if view.level() >= level_max {
                 break;
@@ -125,8 +132,9 @@ impl<'a> Pass<'a> {
             {
                 continue;
             }
-            // A copyset without data may go to a full node that takes new chunks of the group anyway. But while that node still
-            // lacks data, the owner may have to give some of that data back to this copyset.
+            // A destination needs at least one free byte, even for a copyset without data. The exception is a
+            // node that already has a complete store of the group, and so takes its new chunks anyway. If
+            // that store still lacks data, the owner may have to put some of that data on this copyset.
             let (store, usage) =
                 (request.group.layout_of(request.kind).regular_store(node), &request.group.usage);
             let is_in_use = store.is_some_and(|it| usage.incomplete_of(request.kind) >> it.number & 1 == 0);
@@ -134,16 +142,20 @@ impl<'a> Pass<'a> {
                 result = if result == Search::Busy { result } else { Search::NoSpace };
                 continue;
             }
+            // This test builds the changed group, so it comes after the cheap tests.
             if !self.is_permitted(request, node) {
                 continue;
             }
             let is_busy = may_wait && view.receiving.ahead_of(cause) >= limit;
             let kept_bytes = request.kept_bytes(node);
+            // Data that is leaving the node no longer counts in its load, but still occupies its disks. A
+            // node that has the space only after that data has left is busy, not full.
             let draining_bytes = view.load.draining_bytes.saturating_sub(kept_bytes);
             if !is_busy && view.free_bytes(percent_max) >= bytes.saturating_add(draining_bytes) {
                 return Search::Found(node);
             }
             result = Search::Busy;
+            // Healing takes any node rather than wait. Other moves wait unless a similar node is free.
             if cause != MoveCause::Heal {
                 level_max = level_max.min(view.level() + EXCESS_LEVEL_MAX);
             }
@@ -154,7 +166,9 @@ impl<'a> Pass<'a> {
         result
     }
 
-    /// Returns the node with the most free space, if the data fits on it together with the nodes of future copysets.
+    /// Searches for a destination of data that fits on no single node. Returns the node with the most free
+    /// space, provided that all suitable nodes together have enough. The rest of the data goes to later
+    /// copysets.
     pub fn search_spanning(&mut self, request: Request<'_>) -> Search {
         let domains = self.domains(request);
         let candidates =
@@ -167,13 +181,16 @@ impl<'a> Pass<'a> {
         self.search(Request { bytes: most, ..request }, |_| true)
     }
 
-    /// Returns true if the rules would accept `node` as the destination.
+    /// Returns true if the state machine would accept `node` as the destination.
     pub fn is_permitted(&self, request: Request<'_>, node: NodeId) -> bool {
         let Request { group, kind, from, skip, cause, .. } = request;
         self.state.placer().with_replacement(group, kind, (from, skip), node, cause).is_ok()
     }
 
-    /// Returns false for the nodes of the copyset. A node that has other such data of the group takes only data that must move.
+    /// Returns true if `node` may enter the copyset of `request`, given the stores that it has already.
+    ///
+    /// Data that must move may go to any node outside that copyset. An optional move goes only to a node that
+    /// has no store of this layout, other than a spare.
     fn may_join(&self, request: Request<'_>, node: NodeId) -> bool {
         let layout = request.group.layout_of(request.kind);
         match request.cause {
@@ -184,6 +201,7 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// Returns true if `node` is in a failure domain that is not taken, and matches the node selector.
     fn is_in(&self, domains: &Domains<'_>, node: NodeId) -> bool {
         let record = || &self.state.membership().nodes()[&node];
         let is_free = |label| {
@@ -197,6 +215,7 @@ impl<'a> Pass<'a> {
             && domains.selector.is_none_or(|selector| selector.matches(&record().profile.labels))
     }
 
+    /// Returns the constraints that the remaining nodes of the copyset put on the destination of `request`.
     fn domains(&self, request: Request<'_>) -> Domains<'a> {
         let (state, group) = (self.state, request.group);
         // The result outlives the group of the request, which may be a copy.
@@ -215,6 +234,7 @@ impl<'a> Pass<'a> {
         let used: Vec<_> = others.filter(|node| *node != request.from).filter_map(of).collect();
         let is_taken = |domain: &&str| used.iter().filter(|other| *other == domain).count() >= limit;
         let mut taken: Vec<_> = used.iter().copied().filter(is_taken).collect();
+        // The result is a key of `unsatisfiable`, so equal constraints must compare equal.
         taken.sort_unstable();
         taken.dedup();
         Domains { label: Some(label), taken, selector }

@@ -1,5 +1,5 @@
-//! One pass of the planner,  the planner's run to the end on a copy of the state, and the
-//! checks of an operator's requests that build on it.
+//! The entry points of the planner: one pass; a forecast, which runs passes on a copy of the state until no
+//! move is left; and the checks of operators' requests that use a forecast.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,8 @@ use crate::{
     Name, NewDevice, Node, NodeId, NodeLoad, Reason, State, Store, StoreKind, StoreRole,
 };
 
-/// The failure domain, the size of a copyset, the stores of it that one domain may have, and the devices.
+/// The rules that decide which nodes can take a replica: the failure domain, the size of a copyset, the
+/// number of its stores that one domain may have, and the class and selector.
 type CopysetRules<'a> = (&'a FailureDomain, usize, usize, DeviceFilter<'a>);
 
 /// Maximum number of passes of a forecast. The planner terminates, so this only bounds the time.
@@ -105,6 +106,7 @@ impl State {
     /// If the scenario names an unknown node or describes an invalid one.
     pub fn forecast_with(&self, scenario: &Scenario, settings: &PlannerSettings) -> Result<Forecast, Reason> {
         let (mut state, mut forecast) = (self.clone(), Forecast::default());
+        // No node acts on this copy, so unfinished work would keep its groups from ever becoming idle.
         state.finish_reassignments();
         state.complete_pending_work();
         let mut risks = BTreeMap::new();
@@ -131,7 +133,10 @@ impl State {
                 state.immovable_groups(node).map(|(name, _)| risk(name, 0, "all its data is on this node")),
             );
         }
+        // A risk states the replicas that are left right after the change, before the planner has repaired
+        // any.
         let start = state.clone();
+        // No time passes in a forecast, so a grace period would never end.
         let settings = PlannerSettings { grace_ms: 0, settle_ms: 0, ..*settings };
         for (name, reason) in state.run_planner(&settings, &mut forecast) {
             risks.extend([risk(
@@ -140,6 +145,8 @@ impl State {
                 reason,
             )]);
         }
+        // The planner skips a group that cannot change, without marking it as stuck. Such a group would still
+        // keep the drain from ending.
         if let Scenario::Drain(node) = *scenario {
             for (name, group) in state
                 .catalog
@@ -238,6 +245,8 @@ impl State {
                 }
                 forecast.moves.push(step);
             }
+            // The rebuilds complete only when the planner has no further move, as if copying were slow. A
+            // pass examines only one window of the nodes, so the end needs an idle pass for every window.
             if has_changed || self.complete_rebuilds() {
                 idle_passes = 0;
             } else if idle_passes >= self.membership.nodes().len() / WINDOW_NODES {
@@ -304,12 +313,14 @@ impl State {
         true
     }
 
-    /// Assigns the data that does not fit on a node of one copyset to the group's other copysets.
+    /// Models how the lanes avoid a full node: assigns the data that does not fit on a node of one copyset to
+    /// the group's other copysets.
     fn spill(&mut self, name: &Name, kind: StoreKind) {
         let count = self.catalog.groups()[name].layout_of(kind).copysets.len();
         for (from, to) in (0..count).flat_map(|from| (0..count).map(move |to| (from, to))) {
             let (group, placer) = (&self.catalog.groups()[name], self.placer());
             let layout = group.layout_of(kind);
+            // A node that is in both copysets keeps its replica, so only the other nodes gain or lose data.
             let only_in = |one, other| {
                 let nodes = layout.copyset_nodes(one);
                 nodes
@@ -359,6 +370,7 @@ impl State {
         self.check_no_immovable_group(node)?;
         let mut after = self.clone();
         for (name, group) in self.catalog.stored_groups_of(node) {
+            // Nodes that are already in maintenance may stop at any time, even if they are up now.
             let is_absent = |other: &NodeId| {
                 *other == node || self.membership.nodes()[other].maintenance_until_ms.is_some()
             };
@@ -429,13 +441,15 @@ impl State {
             .max_by_key(|(.., bytes)| *bytes)
     }
 
+    /// Computes [`Self::loss_shortfall`] for one class. This is an estimate from sums of free space, which is
+    /// much cheaper than a forecast.
     fn class_shortfall(&self, class: DeviceClass) -> Option<(NodeId, DeviceClass, u64)> {
         let placer = self.placer();
         let nodes = placer.suitable_nodes(DeviceFilter::of_class(class));
         let nodes: Vec<_> = nodes.map(|node| (node, placer.class_load(node.node_id, class))).collect();
         let (largest, _) = nodes.iter().max_by_key(|(_, load)| load.bytes)?;
         let lost = largest.node_id;
-        // The data of each kind of copyset.
+        // The data on the lost node, summed over the groups that have the same rules for their copysets.
         let mut needs: Vec<(CopysetRules<'_>, u64)> = Vec::new();
         // The data that each node cannot take, because it already stores the group.
         let mut barred: BTreeMap<NodeId, u64> = BTreeMap::new();
@@ -464,6 +478,8 @@ impl State {
             }
         }
         let barred_of = |node: NodeId| barred.get(&node).copied().unwrap_or(0);
+        // A node helps with its free space, but only for the groups that it does not store yet. The lost node
+        // is barred from all of its data, so `barred_of(lost)` is the total.
         let usable_bytes = |node: NodeId, load: &NodeLoad| {
             let free_bytes = load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes);
             free_bytes.min(barred_of(lost) - barred_of(node))
@@ -492,11 +508,14 @@ impl State {
             let is_up =
                 |node: &Node| node.node_id == lost || self.membership.incarnation_of(node.node_id).is_some();
             let candidates = nodes.iter().filter(|(node, _)| is_candidate(node) && is_up(node)).count();
+            // Count the data only if a node is left that could take it. Otherwise the cluster lacks a node,
+            // not space.
             if candidates > if is_confined { per_domain } else { size } {
                 total_bytes = total_bytes.saturating_add(bytes);
                 shortfall = shortfall.max(bytes.saturating_sub(free_bytes(&is_candidate).unwrap_or(0)));
             }
         }
+        // Each kind of copyset was compared with the free space alone, but all kinds compete for that space.
         let shortfall = shortfall.max(total_bytes.saturating_sub(free_bytes(&|_| true).unwrap_or(0)));
         (shortfall > 0).then_some((lost, class, shortfall))
     }

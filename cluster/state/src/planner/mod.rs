@@ -24,10 +24,12 @@ pub struct PlannerSettings {
     pub balance: bool,
     /// How long a node may be down before its replicas are rebuilt elsewhere, in milliseconds.
     pub grace_ms: u64,
-    /// The grace period of a group without redundancy, and the time for which a node must be up before it gets
-    /// work, in milliseconds. It lets the nodes of a cluster start one after the other.
+    /// Two short delays, in milliseconds: the grace period of a group without redundancy, and the time for
+    /// which a node must be up before it gets work. Both let the nodes of a cluster start one after the
+    /// other.
     pub settle_ms: u64,
-    /// How long a node that has given up a group gets none back, in milliseconds. It may be shutting down.
+    /// How long a node that has given up a group is given no other, in milliseconds. The node may be shutting
+    /// down.
     pub balance_delay_ms: u64,
     /// Maximum number of moves in flight that a node receives, and of handovers that it has queued as an owner.
     pub moves_per_node: usize,
@@ -62,8 +64,10 @@ pub struct Observations {
     pub deviceless_ms: BTreeMap<NodeId, u64>,
     /// How long each node has had its incarnation; for ever if it is not listed.
     pub up_ms: BTreeMap<NodeId, u64>,
-    /// The time since each node gave up a group while it was up; for ever if it is not listed. It runs at half
-    /// the speed each time that the node again gives up a group soon after gaining one.
+    /// The time since each node gave up a group while it was up; for ever if the node is not listed.
+    ///
+    /// A node that keeps giving up groups soon after gaining them may be unable to open them. Each repetition
+    /// halves this value, which doubles the node's wait for its next group.
     pub handed_over_ms: BTreeMap<NodeId, u64>,
     /// Further nodes that must get no work, such as those that the leader cannot reach.
     pub excluded: BTreeSet<NodeId>,
@@ -79,10 +83,12 @@ pub struct Observer {
     passes: u64,
 }
 
+/// What the [`Observer`] remembers about one node.
 #[derive(Debug, Clone, Copy)]
 struct History {
     incarnation: Option<u64>,
-    /// The number of classes for which it lacks a working device. Having no such device at all counts as one more.
+    /// The number of classes for which the node has stores, but no working device. Having no working device
+    /// at all counts as one more.
     lacking: usize,
     /// When it last got or lost its incarnation, or began or ceased to lack devices.
     since_ms: u64,
@@ -136,13 +142,16 @@ impl Observer {
         for &node in state.membership().nodes().keys() {
             let (incarnation, owned) =
                 (state.membership().incarnation_of(node), state.catalog.owned_count(node));
+            // `ANY` makes a node without any working device count as lacking, even if it has no store.
             let classes = state.catalog.store_classes(node).chain([DeviceClass::ANY]);
             let lacking = classes
                 .filter(|class| incarnation.is_some() && !state.placer().works_for(node, *class))
                 .count();
             let new = History::new(incarnation, lacking, owned, monotonic_ms);
             let history = self.nodes.entry(node).or_insert(new);
-            // The end of one of several shortages must not restart the grace period of the others.
+            // The timer restarts with each new outage, and when the node works fully again. It keeps running
+            // if one of several classes gets a device back, because the grace period of the other classes
+            // must not restart.
             if history.incarnation != incarnation
                 || lacking > history.lacking
                 || (lacking == 0) != (history.lacking == 0)

@@ -27,15 +27,18 @@ pub(super) struct NodeView {
     pub load: NodeLoad,
     /// True if it is up and has a working device of the class.
     pub is_working: bool,
-    /// True if it may get groups, given a device for them.
+    /// True if the node may get work, provided that it has a device: it has been up for long enough, is
+    /// reachable, and is neither draining nor in maintenance.
     pub is_in_service: bool,
-    /// True if it may get replicas and groups of the class.
+    /// True if the node is working and in service, so that it may get replicas and groups of the class.
     pub is_eligible: bool,
+    /// The number of groups that the node owns, of all classes.
     pub owned: usize,
-    /// The groups of the class that it stores.
+    /// The number of groups of the class that the node stores.
     pub stored: usize,
-    /// The intents that it must perform.
+    /// The number of intents that the node must perform. Each handover of a group is one.
     pub intents: usize,
+    /// The moves whose destination is the node.
     pub receiving: InFlight,
 }
 
@@ -50,7 +53,8 @@ impl NodeView {
     }
 }
 
-/// A count of moves. Healing does not wait for other moves.
+/// The number of moves to one node. Healing moves are also counted apart, because they do not wait for other
+/// moves.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct InFlight {
     healing: usize,
@@ -63,6 +67,7 @@ impl InFlight {
         self.all += 1;
     }
 
+    /// Returns the number of moves that count against the limit for a new move with this `cause`.
     pub fn ahead_of(self, cause: MoveCause) -> usize {
         if cause == MoveCause::Heal { self.healing } else { self.all }
     }
@@ -95,18 +100,23 @@ pub(super) struct Proposed {
     pub stuck: BTreeMap<Name, &'static str>,
 }
 
+/// The working state of one pass. Its rules are in `repair`, `spread` and `balance`.
 pub(super) struct Pass<'a> {
     pub state: &'a State,
     pub seen: &'a Observations,
     pub settings: &'a PlannerSettings,
-    /// The class whose turn it is.
+    /// The class whose groups and devices the rules currently see.
     pub class: DeviceClass,
+    /// The replacements that are queued or chosen, of all classes.
     shifts: Vec<Shift>,
     nodes: BTreeMap<NodeId, NodeView>,
     /// The eligible nodes by utilisation, then by their number of groups.
     by_level: BTreeSet<(u64, usize, NodeId)>,
-    /// The failure domain constraints that no eligible node below the utilisation satisfies.
+    /// A cache of failed searches. An entry says that no eligible node below this utilisation is in a
+    /// permitted failure domain.
     pub unsatisfiable: BTreeMap<Domains<'a>, u64>,
+    /// The groups for which this pass has chosen a move. Later rules leave these groups alone, because the
+    /// state does not show the move yet.
     chosen: BTreeSet<&'a Name>,
     /// The most urgent cause among the moves of replicas that are in flight or chosen.
     most_urgent: Option<MoveCause>,
@@ -115,6 +125,7 @@ pub(super) struct Pass<'a> {
 
 impl<'a> Pass<'a> {
     pub fn run(state: &'a State, seen: &'a Observations, settings: &'a PlannerSettings) -> Proposed {
+        // A newer copy of the control state may still replace this one.
         if state.history.is_recovering() {
             return Proposed::default();
         }
@@ -133,8 +144,11 @@ impl<'a> Pass<'a> {
             proposed,
         };
         pass.view_nodes();
+        // The planner remembers nothing between passes, so the limits on moves start from what the state
+        // shows.
         pass.count_moves_in_flight();
-        // All classes share the limits on moves, so the groups that are most endangered must be healed first in all of them.
+        // All classes share the limits on moves. Without these first rounds, the ordinary repairs of one
+        // class could use up the limits while a group of a later class has no redundancy left.
         if state.catalog().group_classes().nth(1).is_some() {
             for redundancy_max in [0, 1] {
                 for class in state.catalog().group_classes() {
@@ -151,6 +165,8 @@ impl<'a> Pass<'a> {
         pass.proposed
     }
 
+    /// Applies the rules to the current class. The order is their priority: an earlier rule gets the first
+    /// choice of the groups, the destinations and the limits on moves.
     fn apply_all_rules(&mut self) {
         self.follow_keys();
         self.heal(u8::MAX);
@@ -168,6 +184,7 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// Fills in the parts of each [`NodeView`] that do not depend on the class, and ends expired maintenance.
     fn view_nodes(&mut self) {
         let (state, seen) = (self.state, self.seen);
         for (&node, record) in state.membership().nodes() {
@@ -189,7 +206,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Turns to `class`.
+    /// Makes `class` the current class, and recomputes the parts of each [`NodeView`] that depend on it.
     fn view_class(&mut self, class: DeviceClass) {
         let state = self.state;
         self.class = class;
@@ -203,9 +220,12 @@ impl<'a> Pass<'a> {
                 it.stored = state.catalog().class_group_count(node, class);
             });
         }
+        // The loads have just been read from the state, which lacks the queued and chosen replacements.
         self.shifts.clone().into_iter().for_each(|shift| self.apply_shift(shift));
     }
 
+    /// Counts the moves of earlier passes: those whose data is being copied, and those that are still queued
+    /// as intents.
     fn count_moves_in_flight(&mut self) {
         let state = self.state;
         for (_, group) in state.catalog().moving_groups() {
@@ -220,6 +240,8 @@ impl<'a> Pass<'a> {
                 }
             }
         }
+        // A queued move has not changed the layout yet. Unless it is counted, this pass would promise the
+        // same space to another group.
         for intent in state.intents().all().values() {
             match (&intent.action, state.group_of(&intent.action)) {
                 (&Action::ReplaceStore { kind, from, skip, to, cause, .. }, Some(group)) => {
@@ -246,6 +268,7 @@ impl<'a> Pass<'a> {
         self.count_move(to, cause);
     }
 
+    /// Adds a replacement to the views of its two nodes, if it concerns devices of the current class.
     fn apply_shift(&mut self, Shift { class, from, to, bytes }: Shift) {
         if !class.overlaps(self.class) {
             return;
@@ -264,6 +287,7 @@ impl<'a> Pass<'a> {
         self.update(to, |it| it.owned += 1);
     }
 
+    /// Changes the view of `node`, and keeps the index by utilisation consistent with it.
     pub fn update(&mut self, node: NodeId, change: impl FnOnce(&mut NodeView)) {
         let view = self.nodes.entry(node).or_default();
         self.by_level.remove(&(view.level(), view.stored, node));
@@ -277,8 +301,8 @@ impl<'a> Pass<'a> {
         self.nodes.get(&node).copied().unwrap_or_default()
     }
 
-    /// Returns the regular stores of the class on `node` that other nodes could replace, each with the size of its first copyset
-    /// on `node`. The smallest is first.
+    /// Returns the places of `node` in the groups of the current class, the smallest first. If `node` is in
+    /// several copysets of a layout, only the first counts. Omits the groups that cannot leave their node.
     pub fn places_on(&self, node: NodeId) -> Vec<Place<'a>> {
         let catalog = self.state.catalog();
         let groups = catalog
@@ -322,7 +346,8 @@ impl<'a> Pass<'a> {
                 .all(|kind| self.state.placer().complete_count(group, kind) == group.copyset_size(kind))
     }
 
-    /// Returns true if this pass may still choose a move of the group `name`, and the rules would consider it.
+    /// Returns true if this pass may still choose a move of the group `name`: the group is of the current
+    /// class, has no move in this pass, is not postponed, and the state machine would let its layout change.
     pub fn may_change(&self, name: &Name) -> bool {
         self.proposed.moves.len() < MOVES_MAX
             && !self.chosen.contains(name)
@@ -334,12 +359,14 @@ impl<'a> Pass<'a> {
                 .is_ok_and(|it| it.class == self.class)
     }
 
-    /// Returns true if the group `name` may change without failing a request or repeating a queued move.
+    /// Returns true if the group `name` [may change](Self::may_change) and has no intent. A move then neither
+    /// fails a waiting request nor repeats a queued move.
     pub fn is_idle(&self, name: &Name) -> bool {
         self.may_change(name) && !self.state.intents.has_any(name)
     }
 
-    /// Returns true if a move that can wait may change the group `name`. A new epoch fails a check of the group.
+    /// Returns true if the group `name` is [idle](Self::is_idle) and is not being checked. Moves that are not
+    /// urgent need this, because a new epoch would fail the check.
     pub fn may_optimise(&self, name: &Name, group: &Group) -> bool {
         self.is_idle(name) && self.state.operations.check_covering(group.owner, name).is_none()
     }
@@ -348,7 +375,8 @@ impl<'a> Pass<'a> {
         self.proposed.stuck.insert(name.clone(), reason);
     }
 
-    /// Chooses `to` as the destination of `request`, which the rules must permit.
+    /// Chooses `to` as the destination of `request`. The caller has verified that the state machine permits
+    /// it.
     pub fn replace(&mut self, name: &'a Name, request: Request<'_>, to: NodeId, reason: String) {
         let (Request { kind, from, skip, cause, .. }, group) = (request, name.clone());
         let bytes = request.bytes.saturating_sub(request.kept_bytes(to));

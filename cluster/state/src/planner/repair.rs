@@ -4,8 +4,8 @@ use super::destination::{Request, Search};
 use super::pass::{NodeView, Pass, Place};
 use crate::{Action, FULL_PERCENT, Group, Intent, MoveCause, Name, NodeId, StoreKind};
 
-/// The utilisation up to which a node takes replicas that could stay elsewhere, in percent. The distance to
-/// [`FULL_PERCENT`] keeps them from being moved on at once.
+/// The utilisation up to which a node takes replicas that could stay elsewhere, in percent. It is below
+/// [`FULL_PERCENT`], so that the node does not become full and pass such a replica on at once.
 pub(super) const SPARE_PERCENT: u64 = 80;
 
 /// The utilisation up to which redundancy takes precedence over free space, in percent.
@@ -21,6 +21,7 @@ impl<'a> Pass<'a> {
     /// survive more than `redundancy_max` further failures.
     pub fn heal(&mut self, redundancy_max: u8) {
         let state = self.state;
+        // Collect the places of all lost nodes first, so that the urgency decides across nodes.
         let mut endangered = Vec::new();
         for node in self.nodes_where(|_, view| !view.is_working && view.stored > 0) {
             let Some(is_overdue) = self.is_lost(node) else { continue };
@@ -34,11 +35,14 @@ impl<'a> Pass<'a> {
                     continue;
                 }
                 let redundancy = state.placer().redundancy_left(group, kind);
+                // A group that would not survive a further failure, or has lost too many stores already, does
+                // not wait for the grace period.
                 if redundancy.is_none_or(|left| left == 0 || (is_overdue && left <= redundancy_max)) {
                     endangered.push((redundancy, kind, name, node));
                 }
             }
         }
+        // `None` sorts first, so the groups that have lost too many stores get the first destinations.
         endangered.sort_unstable();
         for (_, kind, name, node) in endangered {
             let group = &state.catalog().groups()[name];
@@ -48,6 +52,8 @@ impl<'a> Pass<'a> {
                 self.mark_stuck(name, NO_SOURCE);
                 continue;
             }
+            // Unlike other moves, healing does not wait until the group is idle: the group's requests may be
+            // waiting for the repair. Only a repetition of the same replacement is avoided.
             let is_queued = |intent: &Intent| matches!(intent.action, Action::ReplaceStore { from, kind: queued, .. } if (from, queued) == (node, kind));
             if !self.may_change(name) || state.intents.of_group(name).any(is_queued) {
                 continue;
@@ -71,8 +77,11 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Returns whether all stores of a node that is not working must be healed, or only those of groups without
-    /// redundancy; or `None` if none may be healed yet.
+    /// Decides how much of the data on `node`, which is not working, may be healed now.
+    ///
+    /// Returns `None` if nothing may be healed yet, and `Some(false)` if only the groups without redundancy
+    /// may. Returns `Some(true)` if all groups may, because the grace period is over or the node will not
+    /// recover.
     pub fn is_lost(&self, node: NodeId) -> Option<bool> {
         // The destination of a queued move may have left the cluster.
         let (record, settings) = (self.state.membership().nodes().get(&node)?, self.settings);
@@ -94,7 +103,8 @@ impl<'a> Pass<'a> {
         stores.filter(|store| self.is_present(request.group, store)).count()
     }
 
-    /// Finds a place for the replicas or the shards of one copyset that must leave their node, and returns that place.
+    /// Replaces the node `request.from` in one copyset, and returns the destination. Returns `None` if all
+    /// suitable nodes are busy, or if there is none, in which case the group is marked as stuck.
     pub fn evacuate_copyset(
         &mut self,
         name: &'a Name,
@@ -114,20 +124,27 @@ impl<'a> Pass<'a> {
         }
         let layout = group.layout_of(kind);
         let store = layout.regular_store(from).expect("the node has a regular store");
-        // A store that is leaving still has most of the data.
+        // Try the destinations from the best to the least desirable. The best is a node from which this
+        // replica is still moving, because that node has most of the data.
         let mut sources = layout.moves_to(store.number).map(|(_, source)| source.node);
         let former = sources.find(|node| *node != from && self.can_take_back(request, *node));
+        // An encrypted group should keep enough replica nodes with its master key, because only those can
+        // take the group over.
         let needs_key = kind == StoreKind::Replicas && self.state.master_keys.needs_key_holder(group, from);
         let mut search = former.map_or_else(
             || self.search_least_involved(name, Request { needs_key, ..request }),
             Search::Found,
         );
+        // A replica on a node without the key is better than none.
         if needs_key && matches!(search, Search::NoDomain | Search::NoSpace) {
             search = self.search(request, |_| true);
         }
+        // Redundancy is worth making a node full. A drain is not.
         if search == Search::NoSpace && cause == MoveCause::Heal {
             search = self.search(Request { percent_max: HEAL_PERCENT, ..request }, |_| true);
         }
+        // The replica fits on no single node. Begin with the emptiest node; `relieve` adds copysets for the
+        // rest.
         if search == Search::NoSpace {
             search = self.search_spanning(request);
         }
@@ -154,6 +171,7 @@ impl<'a> Pass<'a> {
         groups.flat_map(|(name, group)| group.store_kinds().map(move |kind| (name, group, kind)))
     }
 
+    /// Returns true if `node`, which had the replica of `request` before, may get it again.
     fn can_take_back(&self, request: Request<'_>, node: NodeId) -> bool {
         let view = self.node(node);
         view.is_eligible && view.free_bytes(HEAL_PERCENT) >= request.bytes && self.is_permitted(request, node)
@@ -169,6 +187,8 @@ impl<'a> Pass<'a> {
                 // A second source means that the replica has moved twice, so the first may have little.
                 let (Some((earlier, former)), None) = (moves.next(), moves.next()) else { continue };
                 let request = self.request(group, kind, from, MoveCause::Return, FULL_PERCENT);
+                // Only healing is undone: the reason for a drain or a balancing move still holds. With more
+                // than half of the data rebuilt, finishing is cheaper than going back.
                 if earlier.cause == MoveCause::Heal
                     && group.usage.rebuild_bytes >= earlier.bytes.div_ceil(2)
                     && former.other_nodes.is_empty()
@@ -183,7 +203,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Replaces each store that has chunks on a disk which its node has given away, once that node works.
+    /// Replaces each store that extends over several nodes, because a disk was moved, by a new store on its
+    /// original node. The rebuild then copies the chunks of the moved disk back.
     pub fn gather_stores(&mut self) {
         let state = self.state;
         for (name, group, kind) in self.moving_layouts() {
@@ -208,6 +229,7 @@ impl<'a> Pass<'a> {
                 if self.node(node).intents >= HANDOVERS_MAX {
                     break;
                 }
+                // Prefer an owner that can read locally, and then spread the groups evenly.
                 let rank = |to: &NodeId| (self.lacks_data(group, *to), self.node(*to).owned);
                 let working = group
                     .layout
@@ -247,8 +269,9 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Moves a replica of `group` to a node with its master key, which can then own it. Any replica node may give way,
-    /// because the failure domains can restrict that node to the place of one of them.
+    /// Moves a replica of `group` to a node with its master key, which can then own the group. Tries to
+    /// replace each replica node, because the failure domains may permit the node with the key in only one
+    /// place.
     fn move_replica_to_key(&mut self, name: &'a Name, group: &'a Group, reason: String) {
         // While nodes start or stop one after the other, the key may be about to return.
         let down_ms = group.replica_nodes().filter_map(|node| self.seen.down_ms.get(&node));
@@ -256,6 +279,8 @@ impl<'a> Pass<'a> {
             return;
         }
         let mut replica_nodes: Vec<_> = group.replica_nodes().collect();
+        // Give up a replica that does not work if possible, and otherwise that of the owner, which lacks the
+        // key.
         replica_nodes.sort_by_key(|node| (self.node(*node).is_working, *node != group.owner));
         for from in replica_nodes {
             let cause = if self.node(from).is_working { MoveCause::Drain } else { MoveCause::Heal };
@@ -334,6 +359,8 @@ impl<'a> Pass<'a> {
     /// Moves replicas and shards off full nodes, and gives the groups that fit nowhere else a further copyset.
     pub fn relieve(&mut self) {
         let state = self.state;
+        // A full node is left alone unless some other node is clearly emptier. In a cluster that is full
+        // everywhere, moves would gain nothing.
         let lowest = self.eligible().next().map(|(_, view)| view.load.percent());
         let is_full = |node, view: &NodeView| {
             view.is_working
@@ -347,7 +374,8 @@ impl<'a> Pass<'a> {
             let reason = format!("node {} is {} % full", state.membership().node_name(node), load.percent());
             let mut excess_bytes = load.bytes.saturating_sub(load.bytes_at(FULL_PERCENT));
             let mut places = self.places_on(node);
-            // Data that is still arriving spills to a further copyset, which moves no data twice.
+            // Moving a replica that is still being copied to this node would copy its data twice. With a
+            // further copyset, the rest of that data goes straight to other nodes.
             let is_arriving = |place: &mut Place<'_>| {
                 let layout = place.group.layout_of(place.kind);
                 layout.stores_on(node) & layout.receiving_stores() != 0
@@ -357,6 +385,8 @@ impl<'a> Pass<'a> {
                 self.add_copyset_if_needed(place, node, &reason);
             }
             order_by_fit(&mut places, excess_bytes);
+            // Empty replicas free nothing, and a group should stay on its preferred node, so both come last.
+            // The sort is stable, and keeps the order by fit among the other places.
             places.sort_by_key(|it| {
                 (it.bytes == 0, it.kind == StoreKind::Replicas && it.group.preferred_owner() == Some(node))
             });
@@ -370,6 +400,8 @@ impl<'a> Pass<'a> {
                     Search::Found(to) if self.is_idle(name) => {
                         self.replace(name, request, to, reason.clone())
                     }
+                    // A later pass will move this replica. It counts against the excess now, so that no
+                    // further replica leaves in its place.
                     Search::Found(_) | Search::Busy => {}
                     Search::NoSpace | Search::NoDomain => {
                         immovable.push(place);
@@ -378,14 +410,16 @@ impl<'a> Pass<'a> {
                 }
                 excess_bytes = excess_bytes.saturating_sub(bytes);
             }
+            // A further copyset is the last resort, because it adds a set of nodes whose loss destroys data.
             for place in immovable.into_iter().filter(|_| excess_bytes > 0) {
                 self.add_copyset_if_needed(place, node, &reason);
             }
         }
     }
 
-    /// Gives a group that is on the full `node` a further copyset, unless one without `node` has space for new chunks and for
-    /// the data that does not fit on `node`.
+    /// Gives the group of `place` a further copyset that lacks the full `node`. Does nothing if the group's
+    /// existing copysets without `node` have space for new chunks and for the data that does not fit on
+    /// `node`.
     fn add_copyset_if_needed(&mut self, place: Place<'a>, node: NodeId, reason: &str) {
         let Place { name, group, kind, .. } = place;
         let (layout, load) = (group.layout_of(kind), self.node(node).load);
@@ -393,6 +427,8 @@ impl<'a> Pass<'a> {
         let copysets: Vec<Vec<_>> =
             (0..layout.copysets.len()).map(|at| layout.copyset_nodes(at).collect()).collect();
         let (with, without): (Vec<_>, Vec<_>) = copysets.iter().partition(|nodes| nodes.contains(&node));
+        // The new copyset is derived from one with `node`, so that a segment needs only one new replica to
+        // move there. Take the copyset whose other nodes have the most space.
         let Some(base) =
             with.into_iter().max_by_key(|nodes| self.room_bytes(nodes.iter().filter(|it| **it != node), 100))
         else {
@@ -406,8 +442,9 @@ impl<'a> Pass<'a> {
         if without.iter().map(relief).fold(0, u64::saturating_add) > needed_bytes || !self.may_change(name) {
             return;
         }
-        // A copyset of nodes that the group has already gains no space. It is worth having only if no other can take new chunks.
-        // The planner would otherwise add one combination of the same nodes after the other.
+        // A copyset that only recombines the group's present nodes gains no space. It is worth having only if
+        // no existing copyset can take new chunks. Otherwise the planner would add one combination after the
+        // other.
         let is_open = |nodes: &Vec<NodeId>| nodes.iter().all(|it| self.takes_new_data(*it));
         let is_new = |other: NodeId| layout.regular_store(other).is_none();
         let first_open = match copysets.iter().any(is_open) {
@@ -433,8 +470,11 @@ impl<'a> Pass<'a> {
         self.state.membership().nodes().get(&node).is_some_and(|it| it.draining)
     }
 
-    /// Returns the copyset `base` of `group` with a node that `accepts` agrees to in place of the full `node`. The other nodes that
-    /// are full or being drained are replaced too, if possible. The copyset would otherwise take no more data than they do.
+    /// Returns a copy of the copyset `base` in which the full `node` is replaced by a node that `accepts`
+    /// agrees to, or `None` if there is no such node.
+    ///
+    /// The other nodes that are full or being drained are replaced too, if possible, because a copyset takes
+    /// only as much data as its fullest node.
     fn copyset_without(
         &self,
         Place { group, kind, .. }: Place<'_>,
@@ -445,6 +485,7 @@ impl<'a> Pass<'a> {
         let percent_max = relief_percent(self.node(node).load.percent());
         let (mut nodes, mut positions) = (base.to_vec(), Vec::from_iter(0..base.len()));
         positions.retain(|at| self.node(base[*at]).load.is_full() || self.is_draining(base[*at]));
+        // `node` must be replaced, so it gets the first choice. The other replacements are optional.
         positions.sort_by_key(|at| base[*at] != node);
         for at in positions {
             let fits = |(other, view): &(NodeId, &NodeView)| {
@@ -464,13 +505,14 @@ impl<'a> Pass<'a> {
         Some(nodes).filter(|nodes| !nodes.contains(&node))
     }
 
-    /// Returns the data that each of `nodes` can take until it has a utilisation of `percent`, in bytes.
+    /// Returns the data that fits on every one of `nodes` up to a utilisation of `percent`, in bytes.
     fn room_bytes<'n>(&self, nodes: impl Iterator<Item = &'n NodeId>, percent: u64) -> u64 {
         let room = |view: NodeView| if view.is_working { view.free_bytes(percent) } else { 0 };
         nodes.map(|node| room(self.node(*node))).min().unwrap_or(u64::MAX)
     }
 
-    /// Moves each group to the node that it is pinned to or that it follows, with a replica if that has none.
+    /// Moves each group to the node that it is pinned to or that it follows. If that node has no replica, it
+    /// gets one in the same move.
     pub fn follow_preferences(&mut self) {
         let state = self.state;
         for name in state.catalog.displaced_groups() {
@@ -493,12 +535,15 @@ impl<'a> Pass<'a> {
                 None => format!("its I/O comes from node {}", state.membership().node_name(to)),
             };
             if let Some(store) = group.layout.copyset(0).find(|store| store.node == to) {
-                // A node whose replica does not catch up may have handed the group over for the same reason.
+                // A replica that is incomplete because it is being moved here will catch up. Any other
+                // incomplete replica may have a fault, for which its node has just handed the group over.
                 if (group.usage.incomplete & !group.layout.receiving_stores()) >> store.number & 1 == 0 {
                     self.move_owner(name, to, MoveCause::Locality, reason);
                 }
                 continue;
             }
+            // The preferred node has no replica, so it must replace a replica node. The owner is tried first,
+            // because it is the node that the group is leaving.
             let view = self.node(to);
             let is_busy = view.receiving.ahead_of(MoveCause::Locality) >= self.settings.moves_per_node;
             let free_bytes = view.free_bytes(SPARE_PERCENT).saturating_sub(view.load.draining_bytes);
@@ -521,13 +566,14 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// Returns the utilisation below which a node can relieve a node with `percent`.
+/// Returns the utilisation that a node must be below to take data from a full node that is at `percent`.
 fn relief_percent(percent: u64) -> u64 {
     percent.saturating_sub(5).clamp(SPARE_PERCENT, HEAL_PERCENT)
 }
 
-/// Orders `places`, which are sorted by size, by how well they shed `bytes`: first those that do not exceed it, the largest
-/// first, then the others. Shards come before replicas, because no owner moves with them.
+/// Orders `places`, which are sorted by size, for a node that should get rid of `bytes`. The places of at
+/// most that size come first, the largest first. The larger places follow, the smallest first. All shards
+/// come before the replicas, because moving a shard never changes the owner.
 pub(super) fn order_by_fit(places: &mut [Place<'_>], bytes: u64) {
     let fitting = places.partition_point(|place| place.bytes <= bytes);
     places[..fitting].reverse();

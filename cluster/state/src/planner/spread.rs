@@ -1,5 +1,5 @@
-//! The copysets that a group gains as it grows, so that its data and the repair of a lost node use many nodes; and that
-//! repair.
+//! Groups with several copysets. A group gains copysets as it grows, so that its data is on many nodes. A
+//! lost node is then replaced in all its copysets at once, so that the repair uses many nodes too.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,12 +56,15 @@ impl<'a> Pass<'a> {
         let candidates: Vec<_> =
             self.eligible().map(|(node, _)| node).filter(|node| has_space(*node)).collect();
 
+        // Start from the first copyset, and replace one place after the other. The state machine can judge
+        // only a whole copyset, and this way each candidate is tested in one.
         let (mut nodes, mut chosen_stores): (Vec<_>, _) = (layout.copyset_nodes(0).collect(), 0);
         for place in 0..nodes.len() {
             if is_kept(nodes[place]) {
                 continue;
             }
             let mut candidates = candidates.clone();
+            // The sort is stable, so the least utilised node wins a tie.
             candidates.sort_by_cached_key(|node| {
                 let own = copysets_with(layout.stores_on(*node));
                 (own.clone().filter(|it| it & chosen_stores != 0).count(), own.count())
@@ -69,7 +72,8 @@ impl<'a> Pass<'a> {
             let suits = |node: &NodeId| {
                 let mut changed = nodes.clone();
                 changed[place] = *node;
-                // A copyset that exists is a valid step on the way, as long as a later place can still change.
+                // The state machine refuses a copyset that exists already. As an intermediate result it is
+                // acceptable, provided that a later place can still change.
                 let is_step = || {
                     nodes[place + 1..].iter().any(|later| !is_kept(*later))
                         && layout
@@ -88,18 +92,23 @@ impl<'a> Pass<'a> {
         (is_new && nodes.iter().all(|node| has_space(*node))).then_some(nodes)
     }
 
-    /// Replaces a node that must leave a group in each of its copysets for which there is a place, so that all those are rebuilt at
-    /// the same time. `first` is the request for its first copyset. Each move builds on the ones before.
+    /// Replaces a node that must leave a group in every copyset for which a destination exists, so that these
+    /// copysets are rebuilt at the same time. `first` is the request for the node's first copyset.
+    ///
+    /// Each move is planned on the layout that the earlier moves lead to, so they must be submitted in order.
     pub fn evacuate(&mut self, name: &'a Name, first: Request<'_>, reason: &str) {
         let Request { kind, from, cause, .. } = first;
         let (mut group, mut skip) = (Cow::Borrowed(first.group), 0);
-        // The move of an owner's replica takes a handover, which only the first copyset needs.
+        // Replacing the owner in the first copyset changes the owner. A later pass handles the node's other
+        // copysets, when it is an ordinary node.
         let count = match kind == StoreKind::Replicas && from == group.owner {
             true => 1,
             false => group.layout_of(kind).copysets_with(from).count(),
         };
         for remaining in (0..count).rev() {
             let request = self.skipping(Request { group: &group, ..first }, skip);
+            // A copyset that keeps the node must be skipped from now on. A copyset in which the node was
+            // replaced no longer counts among the node's copysets, so `skip` then stays as it is.
             match self.evacuate_copyset(name, request, reason) {
                 _ if remaining == 0 => {}
                 None => skip += 1,
@@ -122,10 +131,13 @@ impl<'a> Pass<'a> {
         let staying = layout.copyset_masks().nth(request.position()).unwrap_or(0) & !layout.stores_on(from);
         let merges = layout.copyset_masks().filter(|it| it & staying == staying);
         let receivers = layout.moves.iter().filter_map(|it| Some(1 << it.to?));
+        // A node counts once for each copyset that has to send data, for each copyset that would become equal
+        // to the changed one, and for each move that the node receives.
         let mut involvement = BTreeMap::<NodeId, usize>::new();
         for stores in sources.chain(merges).chain(receivers).filter(|_| layout.copysets.len() > 1) {
             layout.stores_in(stores).for_each(|store| *involvement.entry(store.node).or_default() += 1);
         }
+        // Avoid all involved nodes at first, and then admit the less involved ones step by step.
         for least in involvement.values().copied().collect::<BTreeSet<_>>() {
             let avoided: Vec<_> =
                 involvement.iter().filter(|(_, it)| **it >= least).map(|(node, _)| *node).collect();
