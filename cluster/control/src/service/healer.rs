@@ -42,7 +42,8 @@ const FAILURES_MAX: usize = 1024;
 /// Moves that follow each other within this time count as one rebuild.
 const LINGER: Duration = Duration::from_secs(3);
 
-/// A period in which replicas move.
+/// A period in which replicas move without a pause. The progress of healing is reported relative to its
+/// start.
 struct Activity {
     began: Instant,
     last_seen: Instant,
@@ -51,6 +52,7 @@ struct Activity {
     counted: BTreeMap<GroupId, u64>,
 }
 
+/// The last failed move of a group, and the delay before the group is planned again.
 struct Failure {
     cause: String,
     delay: Duration,
@@ -86,6 +88,8 @@ impl<'a, E: Env> Healer<'a, E> {
     /// Runs the task. `ask_outages` asks another node for the result of its [`Healer::outages`].
     pub async fn run(&self, ask_outages: impl AsyncFn(NodeId) -> Result<Response, Reason>) -> Infallible {
         let (to_submitter, moves) = async_channel::bounded(SUBMISSIONS_MAX);
+        // The four loops run concurrently, so that a slow commit or an unreachable voter does not delay the
+        // passes.
         let plan = async {
             loop {
                 self.next_pass().await;
@@ -143,6 +147,7 @@ impl<'a, E: Env> Healer<'a, E> {
         let term = term.as_ref().filter(|term| Some(term.number) == self.leading_term())?;
         let (state, now) = (self.replica.state(), self.replica.env().now());
         let voters: Vec<_> = self.replica.member().members().voters().map(node_id).collect();
+        // Nothing depends on such a node any more: it is lost, does not vote, and has no data.
         let is_replaced = |node: &NodeId| {
             term.lost_in_ms[node] == 0
                 && state.membership().incarnation_of(*node).is_none()
@@ -177,10 +182,13 @@ impl<'a, E: Env> Healer<'a, E> {
         let (state, term) = (self.replica.state(), self.leading_term());
         let Some(seen) = self.observe(&state) else { return Vec::new() };
         let settings = self.replica.handle().healing_config().planner_settings();
-        // A submission that ends during the pass is not in `state`.
+        // A submission that ends during the pass is missing from `state`, so the pass may plan the same move
+        // again. The groups that are being submitted now are therefore skipped afterwards.
         let earlier = self.submitting.borrow().clone();
-        // In a large cluster, a pass takes longer than a lease.
+        // The pass runs on another thread. In a large cluster it takes longer than a lease, which this
+        // reactor must keep renewing.
         let moves = self.replica.member().compute(move || state.plan(&seen, &settings)).await;
+        // If the leadership has changed meanwhile, another node may already have planned other moves.
         let moves = moves.ok().filter(|_| self.leading_term() == term).unwrap_or_default();
         let mut submitting = self.submitting.borrow_mut();
         let may_submit = |moves: &&[Move]| {
@@ -194,6 +202,7 @@ impl<'a, E: Env> Healer<'a, E> {
     fn observe(&self, state: &State) -> Option<Observations> {
         let env = self.replica.env();
         let (now, mut outages) = (env.now(), self.outages.borrow_mut());
+        // Followers time the outages too, so that a new leader does not restart the grace periods.
         outages.observe(state, &self.replica.member().members(), now);
         let mut term = self.term.borrow_mut();
         let leading = self.leading_term();
@@ -204,12 +213,16 @@ impl<'a, E: Env> Healer<'a, E> {
         let mut seen = term.observer.observe(state, millis(now.since(Instant(0))), env.wall_ms());
         outages.correct(&mut seen, now);
         let reachable = self.replica.reachable_nodes();
+        // A node that has just failed keeps its incarnation until its lease expires, and must get no work.
         seen.excluded.extend(state.membership().nodes().keys().filter(|node| !reachable.contains(node)));
         term.lost_in_ms = self.lost_in_ms(state, &seen);
         let config = self.replica.handle().healing_config();
         let settled_ms = config.planner_settings().settle_ms + millis(LINGER);
+        // A node that has just started gets no work yet, so the absence of moves does not show a balanced
+        // cluster.
         term.is_balance_due = config.rebalance && seen.up_ms.values().any(|up_ms| *up_ms < settled_ms);
         term.track_activity(state, now);
+        // A failure is remembered beyond its delay, so that the delay doubles if the next attempt fails too.
         term.failures.retain(|_, failure| now < failure.retry_at.plus(BACKOFF_MAX));
         if self.replica.handle().phase() != Phase::Ready {
             return None;
@@ -220,6 +233,8 @@ impl<'a, E: Env> Healer<'a, E> {
         Some(seen)
     }
 
+    /// Returns, for each node that is down, the time until both its grace period and its maintenance have
+    /// ended.
     fn lost_in_ms(&self, state: &State, seen: &Observations) -> BTreeMap<NodeId, u64> {
         let Some(grace) = self.replica.handle().healing_config().grace else { return BTreeMap::new() };
         let down = seen.down_ms.iter().filter_map(|(node, down_ms)| {
@@ -282,7 +297,8 @@ impl<'a, E: Env> Healer<'a, E> {
             successors += usize::from(profile.eligible && is_up && !node.draining && !current.leaving);
             wanted.push((id, current, node, profile, is_lost || node.draining));
         }
-        // Fewer than 3 would leave the control state on a single node.
+        // With fewer than 3 other candidates, retiring a voter would leave the control state on a single
+        // voter. 2 working voters of 3 are safer. A cluster that has a single voter needs only one successor.
         let may_retire = successors >= if members.voters().count() >= 3 { 3 } else { 1 };
         for (id, current, node, profile, is_retiring) in wanted {
             let profile = Profile { eligible: profile.eligible && !(is_retiring && may_retire), ..profile };
@@ -296,6 +312,7 @@ impl<'a, E: Env> Healer<'a, E> {
 }
 
 impl Term {
+    /// Starts, continues or ends the current [`Activity`], and adds the bytes of new moves to it.
     fn track_activity(&mut self, state: &State, now: Instant) {
         let mut moving = state.catalog().moving_groups().map(|(_, group)| group).peekable();
         if moving.peek().is_none() {
@@ -306,6 +323,7 @@ impl Term {
         let activity = self.activity.get_or_insert_with(new);
         let before = std::mem::take(&mut activity.counted);
         for group in moving {
+            // `rebuild_bytes` falls as the data is copied. Only a rise above its highest value is new work.
             let counted = before.get(&group.id).copied().unwrap_or(0);
             let added = group.usage.rebuild_bytes.saturating_sub(counted);
             activity.started_bytes = activity.started_bytes.saturating_add(added);

@@ -32,9 +32,12 @@ pub(super) struct Report {
     pub reply: oneshot::Sender<Result<Option<Transition>, ApiError>>,
 }
 
-/// An intent that this node has performed or failed, and whose end it has not applied yet.
+/// An intent whose work this node has done or failed to do. It stays here until the node has seen the intent
+/// end in the control state, because until then the work may have to be undone.
 struct Unfinished {
     intent: Intent,
+    /// The epoch of the intent's group when the work began. The state refuses the result under any other
+    /// epoch.
     epoch: u64,
     /// The result to commit.
     result: Result<Prepared, ApiError>,
@@ -42,14 +45,16 @@ struct Unfinished {
     may_be_committed: bool,
 }
 
+/// The successful work of an intent.
 struct Prepared {
     /// The action, as the data plane completed it.
     action: Action,
-    /// The state that it was expected to lead to. `None` if the data plane had nothing to do.
+    /// The state that the action was expected to lead to. `None` if the data plane had nothing to do.
     expected: Option<State>,
 }
 
-/// Changes when the node may have become able or unable to reveal a secret.
+/// A summary of the master keys. It changes whenever the node may have become able or unable to decrypt a
+/// secret.
 #[derive(PartialEq)]
 struct KeyVersion {
     generation: u64,
@@ -110,6 +115,8 @@ impl<'a, E: Env> Reconciler<'a, E> {
         }
     }
 
+    /// Runs the task. Each iteration catches up with the control state, and then does at most one further
+    /// piece of work, so that no work starts from an outdated state.
     pub async fn run(mut self) -> Infallible {
         loop {
             let phase = self.phase();
@@ -119,7 +126,10 @@ impl<'a, E: Env> Reconciler<'a, E> {
             if phase == Phase::Ready {
                 self.delete_tombstoned().await;
             }
+            // Submitters wait for this before they answer their clients.
             self.replica.set_reconciled(&self.state);
+            // Reports come first, so that a queue of intents cannot delay the news of a failed device. The
+            // next intent starts only after the previous one has ended.
             if let Ok(report) = self.reports.try_recv() {
                 self.report(report).await;
             } else if self.retry_at.is_none() && self.unfinished.is_some() {
@@ -161,16 +171,21 @@ impl<'a, E: Env> Reconciler<'a, E> {
     /// Applies the committed changes to the data plane.
     async fn apply_backlog(&mut self) {
         let backlog = self.replica.take_backlog();
+        // Some changes are not available one by one, for example after a Raft snapshot. `missed_since` keeps
+        // the oldest state that the data plane may still be in.
         if let Some(state) = backlog.skipped_to {
             let before = std::mem::replace(&mut self.state, state);
             self.missed_since.get_or_insert(before);
         }
+        // The transitions describe changes from `self.state`, so the data plane must reach that state first.
         self.resync_if_needed().await;
         for transition in backlog.transitions {
             self.apply(&transition).await;
         }
+        // `apply` may have skipped a transition while the node was starting, and the node may be ready by
+        // now.
         self.resync_if_needed().await;
-        // A snapshot can replace the transition that ended the intent.
+        // The intent may have ended in a change that was skipped, so that `apply` has not seen the event.
         if let Some(unfinished) =
             self.unfinished.take_if(|it| !self.state.intents().all().contains_key(&it.intent.id))
         {
@@ -178,6 +193,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         }
     }
 
+    /// Passes one committed change to the data plane, and notices if it ends the unfinished intent.
     async fn apply(&mut self, transition: &Transition) {
         let before = std::mem::replace(&mut self.state, transition.state.clone());
         let events: Vec<_> =
@@ -190,11 +206,15 @@ impl<'a, E: Env> Reconciler<'a, E> {
         } else if !events.is_empty() {
             self.data_plane.changed(&self.state, &events).await;
             let (engine, is_concerned) = (self.data_plane.storage(), transition.nodes.contains(&id));
+            // The devices should record a change before the engine acts on it, so that a recovery from their
+            // copies of the state knows of the change.
             storage::follow_revision(self.replica.env(), engine, &before, &self.state).await;
             if is_concerned {
                 storage::apply_events(engine, &self.state, &events).await;
             }
         }
+        // The work of an ended intent stays only if the state has adopted it. If the intent has failed, or
+        // has succeeded without changing anything, the work is undone.
         for event in transition.events.iter() {
             if let Event::IntentEnded { intent, error, .. } = event
                 && let Some(unfinished) = self.unfinished.take_if(|it| it.intent.id == *intent)
@@ -205,12 +225,14 @@ impl<'a, E: Env> Reconciler<'a, E> {
         }
     }
 
-    /// A resynchronization would close what an unfinished intent has opened.
+    /// Returns true if the data plane may be resynchronized for a change of the master keys. It may not
+    /// during an unfinished intent: the state does not list what that intent has opened, so that would be
+    /// closed.
     fn may_follow_keys(&self) -> bool {
         self.phase() == Phase::Ready && self.unfinished.is_none()
     }
 
-    /// Has the data plane reveal its secrets again if the master keys have changed.
+    /// Resynchronizes the data plane if the master keys have changed, so that it decrypts its secrets again.
     async fn follow_keys(&mut self) {
         let keys = KeyVersion::new(self.replica.handle().keys(), &self.state);
         if self.may_follow_keys() && self.keys != keys {
@@ -219,6 +241,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         }
     }
 
+    /// Brings the data plane to `self.state` if it has missed changes, once the node is ready.
     async fn resync_if_needed(&mut self) {
         if self.phase() == Phase::Ready
             && let Some(before) = self.missed_since.take()
@@ -241,15 +264,19 @@ impl<'a, E: Env> Reconciler<'a, E> {
         self.data_plane.abandoned(&self.state, &action).await;
     }
 
-    /// Returns this node's tombstones as of the data plane's state, which has closed their volumes.
+    /// Returns this node's tombstones in the state that the data plane has applied. A newer state could have
+    /// the tombstone of a volume that the data plane has not closed yet.
     fn tombstones(&self) -> impl Iterator<Item = &Tombstone> {
         self.state.tombstones().of(self.replica.id())
     }
 
-    /// Deletes the objects that have tombstones, and clears these.
+    /// Deletes the objects that have tombstones, and then proposes to clear the tombstones. After a crash in
+    /// between, the tombstones are still there, and the deletion is repeated.
     async fn delete_tombstoned(&mut self) {
         let engine = self.data_plane.storage();
         let tombstones: Vec<_> = self.tombstones().copied().collect();
+        // A tombstone stays in the state until the proposal below commits, which may take many attempts. Its
+        // object is deleted only on the first.
         let previous = std::mem::replace(&mut self.completed, tombstones.iter().copied().collect());
         for tombstone in tombstones.iter().filter(|tombstone| !previous.contains(tombstone)) {
             storage::delete(engine, tombstone).await;
@@ -268,7 +295,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
     /// Returns the intent to perform now.
     fn next_intent(&self) -> Option<Intent> {
         let intent = self.state.intents().next_of(self.replica.id())?;
-        // If it has ended in the backlog, its work would only have to be undone.
+        // `self.state` may lag. If the intent has ended in the newest state, its work would only be undone.
         let is_due =
             self.unfinished.is_none() && self.replica.state().intents().all().contains_key(&intent.id);
         is_due.then(|| intent.clone())
@@ -281,7 +308,10 @@ impl<'a, E: Env> Reconciler<'a, E> {
         self.unfinished = Some(Unfinished { intent, epoch, result, may_be_committed: false });
     }
 
+    /// Validates `intent` against the current state, and does its work on the data plane.
     async fn prepare_intent(&self, intent: &Intent) -> Result<Prepared, ApiError> {
+        // The previous process may have done the work already. Repeating a restore would discard later
+        // writes.
         if self.inherited_intents.contains(&intent.id) {
             return Err(interrupted(&self.state, intent));
         }
@@ -296,6 +326,8 @@ impl<'a, E: Env> Reconciler<'a, E> {
             return Err(ApiError::new(ApiErrorKind::Unavailable, intent.action.describe(), cause)
                 .hint("retry when the node is ready"));
         }
+        // The state may have changed since the intent was queued, and the action may now be invalid or
+        // redundant.
         let preview = self.state.preview(intent)?;
         let mut action = intent.action.clone();
         if preview.events.is_empty() {
@@ -308,7 +340,8 @@ impl<'a, E: Env> Reconciler<'a, E> {
 
     /// Waits until the group whose data `intent` changes is open, as it may not be after a failover.
     async fn await_group(&self, intent: &Intent) -> Result<(), Reason> {
-        // These must remain possible for a group that this node cannot open.
+        // These actions must not wait for the group to open, because they are the remedies for a group that
+        // this node cannot open.
         let is_remedy = matches!(
             intent.action,
             Action::MoveGroup { .. } | Action::ReplaceStore { .. } | Action::SetGroupPolicy { .. }
@@ -318,7 +351,8 @@ impl<'a, E: Env> Reconciler<'a, E> {
         let Some(group) = self.state.group_of(&intent.action).filter(|_| needs_lanes) else {
             return Ok(());
         };
-        // Polled first: the group may open under a later epoch, in which the intent must not be performed.
+        // A new epoch ends the intent, and may also open the group. `ended` is polled first, so that the
+        // intent is not performed under that later epoch.
         let ended = self.replica.handle().wait_for_state(|state| {
             let ended = || Err(Reason::new(ApiErrorKind::Unavailable, "the request has ended"));
             (!state.intents().all().contains_key(&intent.id)).then(ended)
@@ -347,6 +381,9 @@ impl<'a, E: Env> Reconciler<'a, E> {
         if is_pending {
             self.retry_later();
         }
+        // The work may be undone only if no attempt can ever commit. After an attempt with an unknown
+        // outcome, the state might list an object that this node has deleted. The node then keeps the work,
+        // and repeats the proposal until the intent has ended.
         match finished {
             Err(ProposeError::Unknown(_)) => unfinished.may_be_committed |= unfinished.result.is_ok(),
             Err(ProposeError::NotCommitted(error) | ProposeError::Rejected(error))
@@ -356,15 +393,20 @@ impl<'a, E: Env> Reconciler<'a, E> {
             }
             _ => {}
         }
+        // Even after a commit, the intent stays unfinished until `apply` sees its end.
         self.unfinished = Some(unfinished);
     }
 
-    /// Answers an intent whose result could not be committed. Its work is undone if possible, so that the
-    /// error remains true: only a failure is committed from now on, and a restart cancels the intent.
+    /// Gives up on committing a successful result, and tells a local submitter the `error`.
+    ///
+    /// The client must be able to rely on that error. The work is therefore undone if possible, and only a
+    /// failure is proposed from now on. A restart cancels the intent, so the work cannot take effect later.
     async fn fail(&self, unfinished: Unfinished, error: ApiError) -> Unfinished {
         let intent = unfinished.intent.clone();
         let (error, unfinished) = match (&unfinished.result, &intent.action) {
             (Err(first), _) => (first.clone(), unfinished),
+            // A restore cannot be undone, so its result is still proposed, and the client learns of the
+            // effect.
             (Ok(_), Action::RestoreSnapshot { snapshot, .. }) => {
                 let impact = format!(
                     "the volumes were restored to {snapshot} and later writes are lost, but the restored sizes \
@@ -381,6 +423,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
                 (error, Unfinished { intent: intent.clone(), epoch, result, may_be_committed: false })
             }
         };
+        // The submitter would otherwise wait for a commit that may be impossible, as on a full disk.
         if intent.origin == self.replica.id() {
             let result =
                 IntentResult { applied: self.state.applied(), result: Err(error), is_displaced: false };
@@ -389,6 +432,7 @@ impl<'a, E: Env> Reconciler<'a, E> {
         unfinished
     }
 
+    /// Does the data plane's part of a report, commits the report, and answers its sender.
     async fn report(&self, Report { mut action, reply }: Report) {
         let request = action.describe();
         let committed = async {

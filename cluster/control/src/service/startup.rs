@@ -149,6 +149,8 @@ pub(super) async fn catch_up<E: Env>(
     config: &NodeConfig,
     storage: &dyn Storage,
 ) -> Result<(), ApiError> {
+    // During a recovery of the control state, the node offers the copies on its devices. The state may be
+    // replaced by one of them, so the node catches up again afterwards.
     while !until_current(replica, config).await? {
         replica.await_incarnation().await;
         take_part(replica, storage).await;
@@ -189,7 +191,8 @@ async fn until_current<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Res
     }
 }
 
-/// Returns false if the cluster is being recovered. The configuration is not recorded then.
+/// Makes one attempt at the steps of [`catch_up`]. Returns false if the cluster is being recovered, in which
+/// case the configuration is not recorded.
 async fn try_catch_up<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Result<bool, ProposeError> {
     let request = "start the node";
     check_version(&replica.state(), &config.versions).map_err(ProposeError::Rejected)?;
@@ -200,6 +203,7 @@ async fn try_catch_up<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Resu
     }
     let current = replica.read_barrier().await;
     let state = current.map_err(|reason| ProposeError::NotCommitted(reason.into_error(request)))?;
+    // The cluster version may have risen while this node was down.
     check_version(&state, &config.versions).map_err(ProposeError::Rejected)?;
     if state.history().is_recovering() {
         return Ok(false);

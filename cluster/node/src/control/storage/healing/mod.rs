@@ -6,8 +6,8 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `absences` | logging the replicas that leave and return |
-//! | `release` | reporting the stores that have been vacated, and releasing draining shard nodes |
 //! | `usage` | reporting the usage of groups and the node's capacity, for the planner |
+//! | `vacated` | reporting the stores that the lanes no longer need, so that the state removes them |
 
 mod absences;
 mod usage;
@@ -143,6 +143,8 @@ impl<P: Platform> ReplicaMonitor<P> {
             || state.local_devices().any(|device| device.state == DeviceState::Draining)
             || state.log_groups().any(|(_, group)| group.policy.replicas > 1 || group.is_moving());
         let lanes = if is_needed { self.dispatcher.replication().await? } else { BTreeMap::new() };
+        // A group may have been closed or reopened during the call, so its status may belong to another
+        // epoch.
         served.retain(|name| is_served(&state.catalog().groups()[name]));
         Ok(Survey { state, lanes, served })
     }

@@ -29,7 +29,7 @@ pub(super) struct VacatedStores {
 }
 
 impl VacatedStores {
-    /// Starts to give up what each group no longer needs, unless earlier reports are still running.
+    /// Starts to report the stores that each group no longer needs, unless earlier reports are still running.
     pub fn propose(&mut self, env: &impl Env, control: &ControlHandle, survey: &Survey) {
         if self.task.is_running() {
             return;
@@ -43,6 +43,7 @@ impl VacatedStores {
             survey.served_groups().filter(|(_, it)| it.is_moving() || it.layout.spares().count() > 0)
         {
             let Some(lanes) = survey.lanes_of(group) else { continue };
+            // All lanes share the group's stores, so a store is vacated only if every lane says so.
             let vacated = lanes.iter().fold(u64::MAX, |mask, lane| mask & lane.vacated.0);
             let spares = store_mask(group.layout.spares().map(|store| store.number));
             let is_idle =
@@ -55,10 +56,13 @@ impl VacatedStores {
                 !survey.state.placer().works_for(store.node, group.class_of(store))
                     || survey.state.membership().is_leaving(store.node)
             };
+            // The report turns an unwanted spare into a leaving store. Only a later report removes that
+            // store, because a lane may still switch to a spare.
             let unwanted =
                 spares & group.layout.mask_of(|store| has_idled || (is_idle && is_departing(store)));
             let stores = vacated & (group.layout.mask_of(Store::is_leaving) | unwanted);
             let vacated_shards = lanes.iter().fold(u64::MAX, |mask, lane| mask & lane.shards.vacated.0);
+            // A report covers one layout. If both have vacated stores, the shards follow in a later poll.
             let (kind, stores) =
                 match (stores, vacated_shards & group.shard_layout.mask_of(Store::is_leaving)) {
                     (0, 0) => continue,
