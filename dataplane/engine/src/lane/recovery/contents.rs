@@ -14,7 +14,8 @@ use crate::lane::LaneError;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::log::Objects;
 
-/// The volumes and snapshots of a lane. Unlike [`LaneState`], it can follow the tail of the log before that has its new addresses.
+/// The volumes and snapshots of a lane. The tail of the log can be applied to this before the switch, whereas
+/// [`LaneState`] needs the addresses that the switch gives the tail.
 pub(super) struct Contents {
     volumes: BTreeMap<VolumeNumber, VolumeId>,
     snapshots: BTreeSet<SnapshotNumber>,

@@ -9,14 +9,16 @@ use crate::ids::SegmentId;
 use crate::lane::LaneError;
 use crate::lane::handle::components::Components;
 
-/// The rest of a recovery.
+/// The part of a recovery that runs after the lane has opened: loading the whole segment table, and the
+/// cleanup.
 pub(crate) struct Deferred {
     /// The lowest number of a segment that this owner can have created.
     pub(super) new_segment: SegmentId,
 }
 
 impl Deferred {
-    /// Completes the recovery of `lane`, or fails the lane. The lane set then opens it without deferring anything.
+    /// Completes the recovery of `lane`, or fails the lane. After a failure, the lane set opens the lane
+    /// again, and then defers nothing.
     pub(crate) async fn run<E: Env, C: Chunks>(&self, lane: &Components<E, C>) {
         let base = &lane.base;
         base.segments.begin_serving();
@@ -24,7 +26,8 @@ impl Deferred {
             let result = with_deadline(base.segments.local_device_hung(), self.reconcile(lane)).await;
             match result.unwrap_or_else(|| Err(timeout_error().into())) {
                 Ok(()) => {
-                    // The writers have had no checkpoint to wait for, and must not stall for all of the first one.
+                    // No checkpoint could run during the loading, so the log may be far beyond its limit. Cap
+                    // the count, or the writers would stall until the first checkpoint has ended.
                     base.shared.logged_bytes.update(|bytes| bytes.min(base.config.checkpoint_bytes));
                     base.set_loaded(true);
                 }
@@ -39,6 +42,8 @@ impl Deferred {
         base.unless_stopped(attempt).await;
     }
 
+    /// Loads the whole segment table, finds the chunks of every segment, and deletes the chunks that none
+    /// needs.
     async fn reconcile<E: Env, C: Chunks>(&self, lane: &Components<E, C>) -> Result<(), LaneError> {
         let (recoverer, segments) = (Recoverer::new(lane), &lane.base.segments);
         recoverer.load_segment_table().await?;

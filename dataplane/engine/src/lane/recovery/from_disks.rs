@@ -10,13 +10,13 @@ use crate::log::recover::{MarkerSearch, RecoverError, salvage_log};
 use crate::log::{Coordinator, Inventory, LaneRecord, Planted};
 use crate::segment::Segments;
 
-/// Reads the lane by the newest record among its markers and the `known` one.
+/// Reads the lane by the newest lane record, among those in the markers and the coordinator's record `known`.
 ///
-/// That record may never have been committed, and only some replicas may have the tail of its last run. The takeover
-/// writes that tail again, like any other.
+/// The newest record may never have been committed, and only some replicas may have the tail of its last run.
+/// That needs no special care, because the takeover treats this tail like that of a committed record.
 ///
-/// `committed` is the lane as `known` describes it, if the coordinator is not in doubt and the lane could be read. It is
-/// the result if a device leaves during the search, because such a lane is not searched while a device is missing.
+/// `committed` is the lane as already read by `known`, if the coordinator is not in doubt. The search is then
+/// only a precaution, so `committed` is returned if a device leaves during the search.
 pub(super) async fn read_newest<C: Chunks>(
     segments: &Segments<C>,
     known: Option<LaneRecord>,
@@ -30,10 +30,12 @@ pub(super) async fn read_newest<C: Chunks>(
         (marker, _) => marker?,
     };
     let Some(newest) = marker.into_iter().chain(known).max_by_key(|record| record.version) else {
+        // A wrong key also hides all markers, and must not be reported as a lane without a checkpoint.
         check_keys(segments).await?;
         return Err(no_checkpoint());
     };
     let stored = StoredLane::read(segments, newest, planted).await?;
+    // The newest marker may be damaged. Acknowledged records beyond the chosen log reveal that.
     search.check_reaches(&stored.log)?;
     Ok(stored)
 }
@@ -48,7 +50,11 @@ async fn check_keys<C: Chunks>(segments: &Segments<C>) -> Result<(), LaneError> 
     Ok(())
 }
 
-/// Checks that any `min_replicas` stores include one that lists all it has received. The `lost` ones do not.
+/// Checks that enough stores have listed all their devices to find the latest acknowledged write.
+///
+/// Each such write is on at least `min_replicas` of the n stores, so n - `min_replicas` + 1 complete answers
+/// include one with that write. With stores A, B and C and a minimum of 2, a write on A and B is found by any
+/// two answers. The `lost` stores have lost chunks, so their answers do not count.
 pub(super) async fn check_answers<C: Chunks>(
     segments: &Segments<C>,
     min_replicas: usize,
@@ -92,11 +98,13 @@ pub(super) async fn salvage<C: Chunks>(
     let mut known = coordinator.record(segments.lane()).filter(|record| record.root.is_some());
     let was_written = known.is_some();
     let mut search = MarkerSearch::new(segments, Epoch(0)).await;
+    // Try the lane records from the newest to the oldest, until one has a readable checkpoint.
     loop {
         let marker = search.next().await?;
         let is_last = marker.is_none();
-        // The coordinator's runs may have ended before writes that these stores have. Its root is a candidate
-        // nevertheless, because the marker of that root may be what is damaged.
+        // The markers take precedence, because the runs in the coordinator's record may end before writes
+        // that these stores have. That record is tried only when the search has passed its checkpoint, whose
+        // marker may be damaged.
         let unmarked = known.take_if(|known| sequence(known) > marker.as_ref().and_then(sequence));
         for candidate in unmarked.into_iter().chain(marker) {
             match salvage_from(segments, candidate).await {
@@ -104,6 +112,7 @@ pub(super) async fn salvage<C: Chunks>(
                     let committed = coordinator.commit(segments.lane(), record).await;
                     return committed.map_err(|error| RecoverError::Commit(error.to_string()).into());
                 }
+                // These stores lack the checkpoint, but may have an older one.
                 Err(LaneError::Corrupt(_) | LaneError::Incomplete(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -113,6 +122,7 @@ pub(super) async fn salvage<C: Chunks>(
         }
     }
     check_keys(segments).await?;
+    // No checkpoint was found. The lane is lost only if it had one, and if every device has been searched.
     if !was_written {
         Ok(())
     } else if segments.visible() == segments.all() && segments.recovery_inventory() != Inventory::Partial {
@@ -122,10 +132,13 @@ pub(super) async fn salvage<C: Chunks>(
     }
 }
 
+/// Returns `record`, with its log ended where the stores first lack a log record. Fails if they lack its
+/// checkpoint.
 async fn salvage_from<C: Chunks>(
     segments: &Segments<C>,
     record: LaneRecord,
 ) -> Result<LaneRecord, LaneError> {
+    // An earlier candidate may have registered its segments.
     segments.clear().await;
     let (checkpoint, _) = read_checkpoint(segments, record.root.ok_or_else(no_checkpoint)?).await?;
     Ok(salvage_log(segments, record, checkpoint.position).await?)

@@ -85,7 +85,8 @@ pub struct Recovery {
     pub orphans: u64,
 }
 
-/// Only the missing device can show that it has no later part of the log.
+/// Returns the error for a lane with one replica while a device is missing. The end of the log may be on that
+/// device, and no other replica could reveal that.
 fn only_replica_incomplete() -> LaneError {
     LaneError::Unavailable("the group has 1 replica and a device is missing".into())
 }
@@ -167,7 +168,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             segments.follow_log(segments.placeable(StoreSet::EMPTY));
         }
         let base = Base::new(env.clone(), config, segments.clone(), LaneState::new(config.shape));
-        // An earlier creator may have left a checkpoint.
+        // Checkpoint numbers start with the epoch, so that they exceed the number of any checkpoint that an
+        // interrupted creation has left.
         let lane = Components::new(base, &coordinator, epoch.0 << 32);
         let log =
             Log::create(env, segments, coordinator, epoch, config.log, Rc::clone(&lane.base.shared)).await?;
@@ -194,6 +196,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 None | Some(Ok(())) => {
                     break Self::create_on(env, segments.clone(), coordinator, config).await;
                 }
+                // Hold the slots that are free already, so that busy lanes cannot take them while the other
+                // lanes reclaim more.
                 Some(Err(possible)) if may_reclaim => {
                     segments.reserve_space(possible, false).await;
                     may_reclaim = segments.request_gc().await;
@@ -201,6 +205,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 Some(Err(_)) => break Err(LaneError::Full),
             }
         };
+        // The new lane has its chunks now, or has failed. In both cases the reservation has served its
+        // purpose.
         segments.reserve_space(0, false).await;
         created
     }
@@ -293,12 +299,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         config: LaneConfig,
         if_unwritten: IfUnwritten,
     ) -> Result<Option<(Self, Recovery)>, LaneError> {
+        // The configuration of the takeover, which a salvage changes. The lane itself runs with `config`.
         let mut fencing = config;
         let (mut attempts, mut is_patient) = (0, false);
         loop {
             attempts += 1;
             let doubt = coordinator.doubt(id);
-            // A store that is merely slow may be the only one with the latest writes.
+            // A patient takeover waits longer for slow stores. That costs time in a failover, so it is used
+            // only when needed. In doubt, a slow store may be the only one with the latest writes.
             is_patient |= doubt.is_some();
             if matches!(doubt, Some(Doubt::Salvaged(_))) {
                 // A salvage may go back to any earlier checkpoint.
@@ -307,11 +315,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             let (segments, listings) =
                 take_over(&env, &stores, id, &coordinator, &fencing, is_patient).await?;
             let accepted = match coordinator.doubt(id) {
-                // The owner's copy of the control state is current only since it has obtained its epoch.
+                // The owner's copy of the control state is known to be current only once the owner has its
+                // epoch. If the doubt differs now, the takeover has used wrong settings, and is repeated.
                 current if current != doubt => continue,
                 Some(Doubt::Salvaged(accepted)) => Some(accepted),
                 _ => doubt.filter(|_| config.planted.open_stale_replica()).map(|_| segments.visible()),
             };
+            // A salvage only commits a lane record. The next iteration opens the lane by that record.
             if let Some(accepted) = accepted {
                 salvage(&segments, &*coordinator, accepted).await?;
                 end_doubt(&segments, &*coordinator).await?;
@@ -328,6 +338,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 {
                     is_patient = true;
                 }
+                // A device has failed during the recovery. The next takeover does without that device.
                 Err(
                     LaneError::Store(error) | LaneError::Log(LogError::Failed(ReplicaError { error, .. })),
                 ) if error.is_device_error() => {}
@@ -336,10 +347,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
     }
 
+    /// Opens the lane of a completed takeover. If the lane was never written, acts as `if_unwritten` says.
     async fn open_or_create_on(
         fenced: Fenced<E, C>,
         if_unwritten: IfUnwritten,
     ) -> Result<Option<(Self, Recovery)>, LaneError> {
+        // In doubt, the absence of chunks proves nothing unless enough stores have answered.
         fenced.check_answers().await?;
         // No write is logged before the first checkpoint is committed, but an offline tool may lack that commit.
         let is_unwritten = if_unwritten != IfUnwritten::Fail
@@ -348,6 +361,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if !is_unwritten {
             return Self::open_on(fenced).await.map(Some);
         }
+        // A device may have left while the chunks were read, and its data would have been overlooked.
         fenced.check_answers().await?;
         let Fenced { env, segments, coordinator, config, doubt } = fenced;
         if doubt.is_some() {
@@ -361,6 +375,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok(Some((lane, Recovery::default())))
     }
 
+    /// Opens a lane that has been written. Reports a failure that a missing device could explain as
+    /// [`LaneError::Unavailable`], because the return of that device may cure it.
     async fn open_on(fenced: Fenced<E, C>) -> Result<(Self, Recovery), LaneError> {
         let segments = fenced.segments.clone();
         let is_in_doubt = fenced.doubt.is_some();
@@ -378,8 +394,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             ));
         }
         let recovery = fenced.open();
+        // Requests to local devices have no deadline, so a hung device would block the recovery for ever.
         let hung = async { _ = with_deadline(segments.run_watchdog(), segments.local_device_hung()).await };
-        // The next takeover fences this one like any deposed owner, and leaves the hung store behind.
+        // Dropping the recovery halfway is safe: the next takeover fences it like any deposed owner, and does
+        // without the hung store.
         match with_deadline(hung, recovery).await.unwrap_or_else(|| Err(timeout_error().into())) {
             // An intact replica may be on a missing device, so this must not be reported as corruption.
             Err(LaneError::Corrupt(what)) if is_partial() => Err(LaneError::Unavailable(format!(
@@ -401,6 +419,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 }
 
+/// Commits that the coordinator's lane record can be relied on again.
 async fn end_doubt<C: Chunks>(
     segments: &Segments<C>,
     coordinator: &dyn Coordinator,

@@ -57,7 +57,7 @@ struct Replayed<E: Env, C: Chunks> {
     log: ReadLog<C>,
 }
 
-/// Every later takeover finds the same operations as this one.
+/// The end of the log is committed, so every later takeover finds the same operations as this one.
 struct Settled<E: Env, C: Chunks> {
     lane: ClosedLane<E, C>,
     log: Recovered,
@@ -84,10 +84,13 @@ impl<E: Env, C: Chunks> Fenced<E, C> {
         Box::pin(settled.serve()).await
     }
 
+    /// Chooses the lane record, and reads the checkpoint and the log that it names.
     async fn read(self) -> Result<Read<E, C>, LaneError> {
         let segments = &self.segments;
         let planted = self.config.log.planted;
         let known = self.coordinator.record(segments.lane());
+        // The coordinator's record is the normal source. The markers on the stores are searched if it is in
+        // doubt, or has no checkpoint.
         let committed = match known.clone().filter(|record| record.root.is_some() && self.doubt.is_none()) {
             Some(record) => StoredLane::read(segments, record, planted).await,
             None => {
@@ -97,7 +100,8 @@ impl<E: Env, C: Chunks> Fenced<E, C> {
                 return Ok(Read { stored: stored?, fenced: self });
             }
         };
-        // No other node would notice that the control state of a single node was replaced by an older copy.
+        // The control state of a single node may have been replaced by an older copy, and no other node would
+        // notice. Its record may then name a log that has continued elsewhere, or a checkpoint that is gone.
         let may_be_outdated = segments.is_local()
             && match &committed {
                 Ok(stored) => {
@@ -113,7 +117,8 @@ impl<E: Env, C: Chunks> Fenced<E, C> {
         Ok(Read { stored: stored?, fenced: self })
     }
 
-    /// Fails if the coordinator may lack a record that only stores have which do not answer.
+    /// Fails if the coordinator is in doubt, and the newest lane record could be on the stores that have not
+    /// answered.
     pub async fn check_answers(&self) -> Result<(), LaneError> {
         match self.doubt {
             Some(Doubt::Outdated { min_replicas, lost }) => {
@@ -125,23 +130,29 @@ impl<E: Env, C: Chunks> Fenced<E, C> {
 }
 
 impl<E: Env, C: Chunks> Read<E, C> {
+    /// Rebuilds the lane's state up to the tail of the log, and checks that the lane can be served. Writes
+    /// nothing.
     async fn replay(self) -> Result<Replayed<E, C>, LaneError> {
         let components = self.components()?;
         let Self { fenced, stored: StoredLane { mut checkpoint, deltas, events, log } } = self;
         let segments = &fenced.segments;
         let base = &components.base;
         let recoverer = Recoverer::new(&components);
-        // The first checkpoint of an opening is a full one, and hosts must not wait for that when the lane moves again.
+        // The first checkpoint after an opening is a full one, which takes long in a large lane. It is
+        // requested at once, so that hosts do not have to wait for it when the lane next moves.
         let needs_checkpoint = !checkpoint.table_parts.is_empty();
 
         components.loader.begin(&mut checkpoint);
-        // An interrupted encoding may have used a number after the checkpoint.
+        // A segment number is never reused. The checkpoint knows the numbers up to its own time, and an
+        // interrupted encoding of a stripe may have used a later one.
         segments.skip_to(segments.stripes().last_number(segments.horizon()).await);
         segments.skip_to(checkpoint.next_segment.saturating_sub(1));
         if base.is_loaded() {
             recoverer.load_segment_table().await?;
         } else {
-            // The lane would stop while it loads, but its log would have switched to the devices that are present.
+            // The rest of the table is loaded while the lane serves hosts. If a part were on a missing
+            // device, the lane would fail then, after its log has switched away from that device. Fail now
+            // instead.
             if segments.recovery_inventory() == Inventory::Partial {
                 components.loader.check_parts_are_reachable().await?;
             }
@@ -151,6 +162,8 @@ impl<E: Env, C: Chunks> Read<E, C> {
         if !segments.is_replicated() && segments.lacks_device() {
             return Err(only_replica_incomplete());
         }
+        // The maps are those of the last full checkpoint. The deltas bring them to the position at which the
+        // log's events begin.
         recoverer.apply_deltas(deltas).await?;
         // The replayed deltas are bounded by their own limit and must not count towards throttling writers.
         base.shared.logged_bytes.set(0);
@@ -160,6 +173,8 @@ impl<E: Env, C: Chunks> Read<E, C> {
         log.preview_tail(|event| tail.push(DeltaEvent::from_event(event)));
         recoverer.prepare_replay(&tail).await?;
 
+        // The next steps delete whatever the lane does not refer to, so this is the last chance to notice
+        // that a volume or snapshot is missing. The tail counts, because it may create or delete one.
         let mut contents = Contents::of(&base.state());
         log.tail_controls().filter_map(Control::decode).for_each(|control| contents.apply(&control));
         contents.check(fenced.coordinator.required_objects(segments.lane()))?;
@@ -188,6 +203,7 @@ impl<E: Env, C: Chunks> Read<E, C> {
         replay::check_numbers(checkpoint, epoch.max(checkpoint.epoch))?;
         replay::check_maps(checkpoint, shape)?;
         let last_writer = self.stored.log.record().version.epoch.max(checkpoint.epoch);
+        // The stores have data of this epoch or a later one, so this owner is not the newest writer.
         if epoch <= last_writer {
             return Err(StoreError::Fenced { fence: last_writer.0 }.into());
         }
@@ -200,13 +216,18 @@ impl<E: Env, C: Chunks> Read<E, C> {
 }
 
 impl<E: Env, C: Chunks> Replayed<E, C> {
+    /// Commits the end of the log, and then applies the tail.
     async fn settle(self) -> Result<Settled<E, C>, LaneError> {
         let Self { mut lane, log } = self;
         let Fenced { env, segments, coordinator, doubt, .. } = &lane.fenced;
         let recoverer = Recoverer::new(&lane.components);
         let mut events = Vec::new();
         let mut each = |event: Event<'_>| events.push(DeltaEvent::from_event(event));
+        // Only some replicas may have the tail. It is applied only after this commit, because a host must not
+        // read a write that a later takeover could fail to find.
         let log = log.resume(env, &**coordinator, &|id| recoverer.is_unlisted(id), &mut each).await?;
+        // The coordinator has the lane record from the markers only now. After an earlier crash, the next
+        // owner must search the markers again.
         if doubt.is_some() {
             end_doubt(segments, &**coordinator).await?;
         }
@@ -221,6 +242,7 @@ impl<E: Env, C: Chunks> Replayed<E, C> {
 }
 
 impl<E: Env, C: Chunks> Settled<E, C> {
+    /// Cleans up after the earlier owners, and starts the lane's log and tasks.
     async fn serve(self) -> Result<(Lane<E, C>, Recovery), LaneError> {
         let ClosedLane { fenced, components, first_new_segment, needs_checkpoint, mut recovery, .. } =
             self.lane;
@@ -228,7 +250,10 @@ impl<E: Env, C: Chunks> Settled<E, C> {
         let base = &components.base;
         let recoverer = Recoverer::new(&components);
         base.state_mut().count_unshared();
+        // The thick volumes were promised their space earlier, so the reservation is made even on a full
+        // pool.
         components.reservation.adjust(true).await;
+        // Only the whole segment table tells which chunks are garbage. A large lane cleans up in `Deferred`.
         if base.is_loaded() {
             recovery.orphans = recoverer.clean_up().await?;
         }

@@ -102,6 +102,7 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
     /// Applies `events` in order, and loads the inner map pages that they need.
     pub(super) async fn replay_all(&self, events: &[DeltaEvent]) -> Result<(), LaneError> {
         for events in events.chunks(REPLAYED_PER_STEP.min(self.base.segments.slice_items())) {
+            // Read the pages of many events concurrently. One read per event would make the replay slow.
             self.maps.prefetch_inner_pages(events.iter().flat_map(changed_blocks)).await;
             for event in events {
                 self.load_metadata_of(event).await?;
@@ -148,10 +149,12 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
         Ok(())
     }
 
-    /// Returns true if neither the root nor its segment table needs chunk `id`. An interrupted compaction or checkpoint leaves such chunks.
+    /// Returns true if neither the checkpoint nor its segment table needs chunk `id`. An interrupted
+    /// compaction or checkpoint leaves such chunks.
     pub(super) fn is_unlisted(&self, id: ChunkId) -> bool {
         match id.kind {
-            // Otherwise each crash during a checkpoint would cost a slot.
+            // Unneeded checkpoint chunks count too, or each crash during a checkpoint would cost a slot.
+            // Which of them are needed is known only once the whole table is loaded.
             SegmentKind::Checkpoint => self.base.is_loaded() && !self.base.segments.contains(id.segment),
             _ => !self.base.state().table().has_chunks(id.segment),
         }
@@ -180,7 +183,8 @@ impl<E: Env, C: Chunks> Recoverer<E, C> {
             return Ok(0);
         }
         let segments = &self.base.segments;
-        // A segment that has a replica can leave its other chunks to the rebuild.
+        // Seal now only the chunks of segments that have no usable replica. For any other segment, the
+        // rebuild deals with the remaining chunks later, and hosts need not wait for that.
         self.repair.seal_fallbacks(segments.all(), |segment| segments.store_set(segment).is_empty()).await;
         self.base.check()?;
         let sweeps_last_copy = self.base.config.planted.sweep_last_copy();

@@ -13,7 +13,7 @@ use crate::log::recover::{ReadLog, read_log};
 use crate::log::{LaneRecord, Planted, Root};
 use crate::segment::Segments;
 
-/// What the devices have of a lane.
+/// A lane's checkpoint and log, as read from the devices.
 pub(super) struct StoredLane<C: Chunks> {
     pub checkpoint: Checkpoint,
     /// The metadata deltas that lead from the checkpoint's maps to its log position, oldest first.
@@ -24,7 +24,8 @@ pub(super) struct StoredLane<C: Chunks> {
 }
 
 impl<C: Chunks> StoredLane<C> {
-    /// Reads what `record` names, and registers those segments in place of all others.
+    /// Reads the checkpoint and the log that `record` names. Afterwards, `segments` knows only their
+    /// segments, so the call can be repeated with another record.
     pub async fn read(
         segments: &Segments<C>,
         record: LaneRecord,
@@ -32,7 +33,8 @@ impl<C: Chunks> StoredLane<C> {
     ) -> Result<Self, LaneError> {
         segments.clear().await;
         let root = record.root.ok_or_else(no_checkpoint)?;
-        // The horizon comes from the coordinator's record, and a marker may have another one.
+        // The takeover has listed only the chunks that the coordinator's record needs. A record from a marker
+        // may start its replay at an older segment.
         segments.lower_horizon(root.replay_start.0).await?;
         let (checkpoint, deltas) = read_checkpoint(segments, root).await?;
         let mut events = Vec::new();
@@ -88,7 +90,8 @@ async fn read_root<C: Chunks>(segments: &Segments<C>, root: Root) -> Result<Chec
     found.ok_or(failure.unwrap_or(LaneError::Incomplete(cause)))
 }
 
-/// Returns what `keep` makes of the records at `addresses`, which were written in order before checkpoint `successor`.
+/// Reads the earlier checkpoint records at `addresses`, on which the checkpoint with the number `successor`
+/// depends. Returns the result of `keep` for each, oldest first.
 async fn read_dependencies<C: Chunks, T>(
     segments: &Segments<C>,
     addresses: &[CheckpointAddress],
@@ -96,6 +99,7 @@ async fn read_dependencies<C: Chunks, T>(
     keep: impl Fn(Checkpoint) -> T,
 ) -> Result<Vec<T>, LaneError> {
     let mut kept = Vec::new();
+    // Go from the newest to the oldest, so that each record can be checked to precede the one after it.
     for address in addresses.iter().rev() {
         let record = record_at(segments, *address, successor).await?;
         successor = record.sequence;

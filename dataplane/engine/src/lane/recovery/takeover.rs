@@ -27,12 +27,14 @@ pub(super) const EPOCH_END: u64 = 1 << 31;
 /// Maximum number of epochs that one takeover obtains. Each store may reveal a higher fence.
 const EPOCHS_MAX: usize = crate::ids::REPLICAS_MAX + 2;
 
-/// Obtains an epoch, fences the stores, and then lists their recent chunks. With `is_patient`, a store that lags behind the
-/// others gets as much time as one that the lane cannot do without.
+/// Obtains an epoch, fences the stores, and then lists their recent chunks. The fence comes first, so that
+/// the previous owner cannot add a chunk after the listing. With `is_patient`, the takeover waits for a slow
+/// store even if enough other stores have responded.
 ///
-/// A coordinator that was recovered, or that of an offline tool, may issue an epoch that has been used before. If its
-/// records are in doubt, or all stores are on this node, that writer is a predecessor, and the takeover is repeated
-/// above its epoch.
+/// A store with a higher fence normally means that a newer owner exists, and the takeover fails. But a
+/// coordinator that was recovered, or that of an offline tool, may issue an epoch that was used before. If
+/// its records are in doubt, or all stores are on this node, the fence is therefore taken for that of an
+/// earlier owner, and the takeover is repeated with a higher epoch.
 pub(super) async fn take_over<E: Env, C: Chunks>(
     env: &E,
     stores: &Stores<C>,
@@ -50,6 +52,7 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         epochs += 1;
         let fencing = fencing(coordinator, lane, epoch, config.log.planted);
         let segments = segments_of(env, stores.clone(), lane, fencing, cipher.clone(), config);
+        // Hosts wait for the takeover, so it lists only the chunks from shortly before the replay on.
         let replay_start = committed_checkpoint(&**coordinator, lane).map_or(0, |root| root.replay_start.0);
         segments.set_horizon(replay_start.saturating_sub(config.recent_segments));
         let source = Rc::clone(coordinator);
@@ -58,6 +61,8 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         follow_layout(&segments, &**coordinator)
             .await
             .map_err(|error| LaneError::Unavailable(format!("its stores are not recorded: {error}")))?;
+        // If the coordinator has issued a later epoch meanwhile, the higher fence is that of a real
+        // successor.
         let is_predecessor = || {
             (segments.is_local() || coordinator.doubt(lane).is_some())
                 && coordinator.newest_epoch(lane) <= Some(epoch)
@@ -132,6 +137,8 @@ async fn fence_and_list<E: Env, C: Chunks>(
         .stripes()
         .refresh_stores(segments.epoch(), segments.horizon(), true, lag, fence_deadline(env, config))
         .await?;
+    // One walk over the chunks serves two purposes: new segment numbers must exceed all existing ones, and a
+    // chunk of this epoch or a later one shows that another writer has used the epoch.
     let is_newer = |_, stat: &ChunkStat| {
         segments.skip_to(stat.id.segment.0);
         stat.epoch >= segments.epoch()
@@ -147,8 +154,8 @@ async fn fence_and_list<E: Env, C: Chunks>(
     Ok(listings)
 }
 
-/// Fences and lists the stores, and asks for a spare if those that respond do not suffice. Fails if there is none, unless
-/// the layout permits one replica.
+/// Fences and lists the stores, and asks for a spare if those that respond are too few for writes. Fails if
+/// no spare is available, unless the layout permits one replica.
 async fn fence_enough<E: Env, C: Chunks>(
     env: &E,
     segments: &Segments<C>,
@@ -156,6 +163,8 @@ async fn fence_enough<E: Env, C: Chunks>(
     config: &LaneConfig,
 ) -> Result<Listings, LaneError> {
     let (log, needed) = (&config.log, segments.min_replicas());
+    // The first rounds give up on a needed store early, because a spare can take its place. With a minimum of
+    // one replica, the needed store is the last one, which no spare can replace.
     let (mut needed_store_timeout, mut waited) =
         (log.needed_store_timeout.filter(|_| needed > 1), Duration::ZERO);
     loop {
@@ -175,6 +184,7 @@ async fn fence_enough<E: Env, C: Chunks>(
             waited += timeout;
         }
         let count = segments.redundancy(reachable);
+        // A spare is empty, so it helps only if at least one store with the data has responded.
         let answer = match (1..needed).contains(&count) {
             true => Some(request_spare(segments, coordinator, reachable, StoreSet::EMPTY, waited).await),
             false => None,
@@ -194,12 +204,14 @@ async fn fence_enough<E: Env, C: Chunks>(
             Some(SpareAnswer::Unavailable) if segments.permits_one_replica() => {
                 return Ok(listings);
             }
+            // The missing stores may return, or the coordinator may grant a spare after a longer wait.
             Some(SpareAnswer::Later) if waited < log.response_timeout => {
                 env.sleep_until(env.now().plus(log.create_retry_interval)).await;
                 waited += log.create_retry_interval;
                 continue;
             }
 
+            // No spare has come. Give the slow stores one more round, with the full timeout.
             _ if listings.has_timed_out && needed_store_timeout.take().is_some() => continue,
             _ if count < needed => {
                 format!("{count} of the group's replicas are reachable, and it needs {needed}")
