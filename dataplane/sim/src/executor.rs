@@ -174,6 +174,7 @@ impl Sim {
     fn report(&self) -> Report {
         let world = &self.control.world;
         let log = world.log.borrow();
+        crate::selection::record_simulated_time(Duration::from_nanos(world.now.get()));
         Report {
             seed: world.seed,
             steps: world.steps.get(),
