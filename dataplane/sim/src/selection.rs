@@ -39,5 +39,6 @@ pub(crate) fn record_simulated_time(time: Duration) {
     let file = std::fs::File::options().create(true).append(true).open(path);
     // A single write, because other processes append to the same file.
     let line = format!("{}\n", time.as_millis());
-    file.and_then(|mut file| file.write_all(line.as_bytes())).expect("ASHLAR_SIMULATED_TIMES names a writable file");
+    file.and_then(|mut file| file.write_all(line.as_bytes()))
+        .expect("ASHLAR_SIMULATED_TIMES names a writable file");
 }

@@ -53,8 +53,8 @@ impl<C: Chunks> ReadLog<C> {
         self.commit_cut(coordinator).await?;
         let run = self.switch(env, coordinator, is_unlisted).await?;
         let may_sweep = run.is_some() || self.may_sweep || self.planted.sweep_before_switch();
-        let mut postponed = PostponedTail::default();
-        postponed.frees_slots = run.is_none() && self.frees_slots_after_switch(is_unlisted).await;
+        let frees_slots = run.is_none() && self.frees_slots_after_switch(is_unlisted).await;
+        let mut postponed = PostponedTail { frees_slots, ..PostponedTail::default() };
         if run.is_none() && self.planted.end_by_successor() {
             self.commit(coordinator, self.record.ending_at(self.segments.next_version(), self.tail_start))
                 .await?;
