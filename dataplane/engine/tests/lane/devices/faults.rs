@@ -120,7 +120,7 @@ async fn live(workload: Workload, env: SimEnv, fault: Fault) {
         Fault::end(&world.disk_states[0]);
         world.restart(if env.random_below(2) == 0 { Crash::Power } else { Crash::Process });
         for host in &hosts {
-            host.ledger.borrow_mut().power_failed();
+            host.note_crash();
             host.active.set(0);
             host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
         }

@@ -109,6 +109,14 @@ impl Host {
         }
     }
 
+    /// Tells the ledger that each operation in flight has either taken effect by now or never will.
+    ///
+    /// A lane has no volatile cache, so its history must stay linearizable across a power failure too. The ledger thus also
+    /// notices that a write which was read, but not acknowledged, is undone.
+    pub fn note_crash(&self) {
+        self.ledger.borrow_mut().process_died();
+    }
+
     pub fn fail(&self, what: impl std::fmt::Display) {
         self.world.control.fail("lane", format!("volume {}: {what}", self.number));
     }

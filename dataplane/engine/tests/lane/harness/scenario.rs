@@ -51,7 +51,7 @@ impl Scenario {
         let power = self.env.random_below(2) == 0;
         self.workload.world.restart(if power { Crash::Power } else { Crash::Process });
         for host in self.workload.admin.hosts() {
-            host.ledger.borrow_mut().power_failed();
+            host.note_crash();
             host.active.set(0);
         }
     }

@@ -151,7 +151,7 @@ async fn live(
         world.restart(crash);
         unreadable.into_iter().for_each(|disk| make_unreadable(&world, disk));
         for host in admin.hosts() {
-            host.ledger.borrow_mut().power_failed();
+            host.note_crash();
             host.tolerance.set(Tolerance::default());
         }
         admin.model.borrow_mut().may_fail = false;

@@ -73,7 +73,7 @@ impl Run {
         self.workload.world.disk_states.iter().for_each(|disk_state| Fault::end(disk_state));
         self.workload.world.restart(how);
         for host in admin.hosts() {
-            host.ledger.borrow_mut().power_failed();
+            host.note_crash();
         }
         let lane = self.workload.open().await?;
         admin.reconcile(&lane).await;

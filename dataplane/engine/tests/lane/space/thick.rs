@@ -330,7 +330,7 @@ async fn live(workload: Workload, neighbour: Host, env: SimEnv) {
             drop((lane, other));
             world.restart(if env.random_below(2) == 0 { Crash::Power } else { Crash::Process });
             for host in workload.admin.hosts().iter().chain([&neighbour]) {
-                host.ledger.borrow_mut().power_failed();
+                host.note_crash();
             }
             let stores = world.stores().await;
             lane = world.open_lane(&stores, LANE).await.expect("the disk is healthy");

@@ -44,7 +44,7 @@ async fn live(world: World, env: SimEnv, hosts: Vec<Host>) {
         env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(50_000)))).await;
         drop(lane);
         world.restart(if env.random_below(2) == 0 { Crash::Power } else { Crash::Process });
-        hosts.iter().for_each(|host| host.ledger.borrow_mut().power_failed());
+        hosts.iter().for_each(Host::note_crash);
         match world.open().await {
             Ok((found, _)) => lane = found,
             Err(error) => return world.control.fail("lane", format!("open: {error}")),

@@ -65,7 +65,7 @@ impl TestLane {
 
     async fn open(&mut self, pool: &SimPool) {
         let stores = stores_in(&self.pool(pool), self.id, self.world.replicas).await;
-        self.host.ledger.borrow_mut().power_failed();
+        self.host.note_crash();
         self.host.active.set(0);
         match self.world.open_lane(&stores, self.id).await {
             Ok(lane) => self.lane = Some(lane),

@@ -77,7 +77,7 @@ async fn live(world: World, env: SimEnv) {
         let pool = world.open_pool().await;
         let stores = world.lane_stores(pool.clone()).await;
         for (at, host) in (0..).zip(hosts) {
-            host.ledger.borrow_mut().power_failed();
+            host.note_crash();
             host.active.set(0);
             let opened = Lane::open(world.env(), stores.clone(), lane_id(at), world.config).await;
             match opened {

@@ -173,7 +173,7 @@ impl Workload {
         let how = if power { Crash::Power } else { Crash::Process };
         self.world.restart(how);
         for host in self.admin.hosts() {
-            host.ledger.borrow_mut().power_failed();
+            host.note_crash();
         }
         let lane = self.open().await?;
         self.admin.reconcile(&lane).await;

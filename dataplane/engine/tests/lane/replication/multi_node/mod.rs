@@ -489,12 +489,9 @@ impl Cluster {
     }
 
     /// Tells the ledgers that each operation in flight has either taken effect by now or never will.
-    ///
-    /// A lane has no volatile cache, so its history must stay linearizable across a power failure too. The ledgers thus also
-    /// notice that a write which was read, but not acknowledged, is undone.
     fn reset_ledgers(&self) {
         for host in &self.hosts {
-            host.ledger.borrow_mut().process_died();
+            host.note_crash();
             host.active.set(0);
         }
     }
