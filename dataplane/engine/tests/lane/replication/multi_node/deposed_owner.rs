@@ -21,8 +21,8 @@ impl Load {
     pub fn start(self: &Rc<Self>, lane: &SimLane, hosts: &[Host], writer: u32) {
         let world = &hosts[0].world;
         for (host, writer) in hosts.iter().flat_map(|host| [(host, writer), (host, writer + 1)]) {
-            // The hosts of an owner may see errors. Its reads are not checked, because they need a lease.
-            let tolerance = Rc::new(Cell::new(Tolerance { faults: true, ..Tolerance::default() }));
+            // The hosts of an owner may see path errors. Its reads are not checked, because they need a lease.
+            let tolerance = Rc::new(Cell::new(Tolerance { outage: true, ..Tolerance::default() }));
             let host = Host { tolerance, errors: Rc::default(), ..host.clone() };
             self.repeat(world, lane, async move |load, lane| {
                 let (was_deposed, errors) = (load.is_deposed.get(), host.errors.get());

@@ -157,9 +157,9 @@ impl Cluster {
         if count > 0 {
             if let Ok(lane) = &opened {
                 self.mark("ending: a recovery did without a node");
+                // Only an absent node may have an older segment.
+                self.tolerate(true);
                 for host in &self.hosts {
-                    // Only an absent node may have an older segment.
-                    host.tolerance.set(Tolerance { outage: true, ..Tolerance::default() });
                     host.read_all(lane).await;
                 }
                 self.tolerate(false);

@@ -565,10 +565,10 @@ impl Cluster {
         Some(lane)
     }
 
-    /// Sets whether hosts may see I/O errors.
-    fn tolerate(&self, faults: bool) {
+    /// Sets whether hosts may see path errors. The loss of a node or a link explains no other error.
+    fn tolerate(&self, outage: bool) {
         for host in &self.hosts {
-            host.tolerance.set(Tolerance { full: true, faults, ..Tolerance::default() });
+            host.tolerance.set(Tolerance { outage, ..Tolerance::default() });
         }
     }
 
@@ -731,7 +731,6 @@ fn simulate_boxed(
     for host in &mut hosts {
         host.watch_write = Some(watch_write);
         host.first_writer.set(u32::from(host.number == 2) * 16);
-        host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
     }
     let others = ["second", "third"].into_iter().chain(std::iter::repeat("further")).take(size.nodes - 1);
     let nodes = [world.node].into_iter().chain(others.map(|name| control.node(name, 1))).collect();

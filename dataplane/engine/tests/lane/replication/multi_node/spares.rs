@@ -90,11 +90,10 @@ impl Cluster {
         let nodes = &[1 - self.owner, C][..1 + self.env.random_below(2) as usize];
         let (errors_before, busy) = (errors(), self.work(&lane));
         self.pause(Duration::from_millis(20)).await;
-        let usual = self.hosts[0].tolerance.get();
-        self.hosts.iter().for_each(|host| host.tolerance.set(Tolerance { outage: true, ..usual }));
+        self.tolerate(true);
         join(nodes.iter().map(|at| self.inject_fault(*at))).await;
         self.wait_idle(&busy).await;
-        self.hosts.iter().for_each(|host| host.tolerance.set(usual));
+        self.tolerate(false);
 
         let faulty: StoreSet = nodes.iter().flat_map(|at| self.planner().stores_on(*at).iter()).collect();
         let has_working_replica =
