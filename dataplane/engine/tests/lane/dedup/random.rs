@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ashlar_engine::dedup::DedupConfig;
 use ashlar_engine::ids::SnapshotNumber;
-use ashlar_engine::lane::{Compression, LaneConfig, LaneError, Planted};
+use ashlar_engine::lane::{Compression, LaneConfig, Planted};
 use ashlar_env::disk::Disk;
 use ashlar_env::{Rng, Spawn};
 use ashlar_sim::{Crash, DiskGeometry, Failure, Profile, Sim, SimEnv};
@@ -127,16 +127,7 @@ impl Client {
                 lane.delete_snapshot(number).await.unwrap();
             }
             9 if let Some((number, contents)) = latest => {
-                let restore = async {
-                    loop {
-                        match lane.restore(number).await {
-                            // A later snapshot is still being reclaimed.
-                            Err(LaneError::InUse(_)) => sleep(env, Duration::from_millis(10)).await,
-                            restored => return restored,
-                        }
-                    }
-                };
-                self.change(0, &contents, restore).await;
+                self.change(0, &contents, lane.restore(number)).await;
             }
             10 => self.verify_snapshots().await,
             11 => lane.set_compression(Compression::ALL[env.random_below(2) as usize]).await.unwrap(),
