@@ -23,8 +23,6 @@ use super::operator::{Object, Operator};
 use crate::agenda::turns;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of times that the drain of one device may fail, such as while a rebuild competes with it.
-const DRAIN_FAILURES_MAX: usize = 3;
 
 /// A disk fault with its repair, or a maintenance task.
 #[derive(Clone, Copy, Debug)]
@@ -341,11 +339,9 @@ impl DiskAdmin {
     async fn replace(&mut self, device: Uuid) {
         self.add_device().await;
         self.problem = format!("the drain of {device} does not finish");
-        let mut failures = Vec::new();
         while let Err(cause) = self.drain(device).await {
-            failures.extend(cause);
-            if failures.len() > DRAIN_FAILURES_MAX {
-                self.env.fail("command", format!("drain device {device}: {failures:?}"));
+            if let Some(cause) = cause {
+                self.env.fail("command", format!("drain device {device}: {cause}"));
             }
             sleep(&self.env, POLL_INTERVAL).await;
         }
