@@ -360,8 +360,17 @@ impl Host {
         }
     }
 
-    /// Handles an error status, which fails the run unless the volume is impaired.
+    /// Handles an error status that a host would pass on to its application.
     fn check_error(&self, error: String) {
+        if self.volume.is_redundant && !self.volume.is_retired() {
+            self.fail("status", error);
+        } else {
+            self.require_impairment(error);
+        }
+    }
+
+    /// Fails the run with `error`, unless the volume is impaired.
+    fn require_impairment(&self, error: String) {
         let (_, opened) = self.current.get().expect("a status arrives on a connection");
         if self.volume.may_fail_since(opened) {
             self.env.marks().hit("host: error from an impaired volume");
@@ -373,11 +382,11 @@ impl Host {
     /// Handles a status that tells the host to try another path.
     fn check_path_error(&self, error: String) {
         if !self.volume.tolerance.get().path_errors {
-            return self.check_error(error);
+            return self.require_impairment(error);
         }
         match self.volume.disruptions.objection(self.env.true_time()) {
             None => self.env.marks().hit("host: path error"),
-            Some(when) => self.check_error(format!("a path error {when}: {error}")),
+            Some(when) => self.require_impairment(format!("a path error {when}: {error}")),
         }
     }
 

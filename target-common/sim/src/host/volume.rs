@@ -74,6 +74,8 @@ pub struct Volume {
     pub volatile_cache: bool,
     /// Counts the commands that hosts issue.
     pub commands: Counter,
+    /// Whether every write is on several nodes. An [impairment](Self::impair) then explains only path errors.
+    pub is_redundant: bool,
     /// The deviations that hosts accept.
     pub tolerance: Cell<Tolerance>,
     /// The faults that explain path errors.
@@ -104,6 +106,7 @@ impl Volume {
             block_bytes,
             volatile_cache,
             commands: Counter::default(),
+            is_redundant: false,
             tolerance: Cell::default(),
             disruptions: Rc::default(),
             updates: RefCell::default(),

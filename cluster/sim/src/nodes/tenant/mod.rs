@@ -459,6 +459,8 @@ impl Tenant {
         };
         let mut model = Volume::new(export, block_bytes, volatile_cache, checker, extents);
         model.disruptions = Rc::clone(&self.clients.disruptions);
+        // With a lower minimum, the administrator may reduce the group to one replica.
+        model.is_redundant = self.operator.uses_any_node() && self.plan.min_replicas > 1;
         let model = Rc::new(model);
         model.tolerance.set(self.tolerance);
         // The other replicas may be on nodes that are down.
