@@ -145,7 +145,7 @@ impl<'a> Contest<'a> {
             }
             Answer::Keys(keys) => Some(Outcome::Keys(keys.iter().fold(0, |bits, key| bits | 1 << key))),
             Answer::Retry | Answer::Aborted | Answer::Lost => None,
-            Answer::PathError | Answer::UnknownVolume | Answer::Error(_) => {
+            Answer::PathError | Answer::UnknownVolume | Answer::OutOfRange | Answer::Error(_) => {
                 link.check_failure(&answer);
                 None
             }

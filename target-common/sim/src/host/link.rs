@@ -51,6 +51,8 @@ pub enum Answer {
     PathError,
     /// The namespace or logical unit does not exist.
     UnknownVolume,
+    /// The blocks lie beyond the end of the volume.
+    OutOfRange,
     /// Any other status.
     Error(String),
     /// The connection has closed, or the host's timeout has expired.
@@ -116,6 +118,7 @@ impl Link<'_> {
         match answer {
             Answer::PathError => self.host.check_path_error(error),
             Answer::UnknownVolume => self.host.check_unknown_volume(error),
+            Answer::OutOfRange => self.host.check_out_of_range(error),
             _ => self.host.check_error(error),
         }
     }

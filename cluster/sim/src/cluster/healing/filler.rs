@@ -113,6 +113,7 @@ impl<'a> Filler<'a> {
 
     /// Sends `request` until it succeeds. A failure is allowed only if the volume tolerates path errors.
     async fn send<'h>(&'h self, link: &mut Option<Link<'h>>, request: &Request) -> Answer {
+        let is_write = matches!(request, Request::Write(..));
         loop {
             if link.is_none() {
                 let gateways = self.bed.with_role(NodeRole::Gateway).into_iter().filter(|it| it.is_ready());
@@ -124,9 +125,8 @@ impl<'a> Filler<'a> {
                 match connected.send(request).await {
                     answer @ (Answer::Done | Answer::Data(_)) => return answer,
                     // A write may reach a gateway that does not know the new size yet.
-                    answer @ (Answer::PathError | Answer::Error(_))
-                        if answer == Answer::PathError || matches!(request, Request::Read(_)) =>
-                    {
+                    Answer::OutOfRange if is_write && self.volume.tolerance.get().path_errors => *link = None,
+                    answer @ (Answer::PathError | Answer::OutOfRange | Answer::Error(_)) => {
                         connected.check_failure(&answer);
                         *link = None;
                     }

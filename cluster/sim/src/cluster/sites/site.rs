@@ -290,7 +290,9 @@ impl<'a> Site<'a> {
                 if let Some(link) = link {
                     match link.send(&request).await {
                         Answer::Done => break link,
-                        Answer::Error(error) if !mount.is_closing.get() => env.fail("status", error),
+                        answer @ (Answer::OutOfRange | Answer::Error(_)) if !mount.is_closing.get() => {
+                            env.fail("status", format!("{answer:?}"))
+                        }
                         _ => {}
                     }
                 }

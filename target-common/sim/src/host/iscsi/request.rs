@@ -50,6 +50,7 @@ impl IscsiInitiator<'_> {
             _ if reply.key() == Some(6) => Answer::Retry,
             _ if reply.is_path_error() => Answer::PathError,
             _ if reply.key() == Some(5) && reply.sense.get(14) == Some(&0x25) => Answer::UnknownVolume,
+            _ if reply.key() == Some(5) && reply.sense.get(14) == Some(&0x21) => Answer::OutOfRange,
             _ => Answer::Error(format!("{reply:?}")),
         }
     }

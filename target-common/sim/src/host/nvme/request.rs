@@ -61,6 +61,7 @@ impl NvmeInitiator<'_> {
             (Status::SUCCESS, _) => Answer::Done,
             (Status::RESERVATION_CONFLICT, _) => Answer::Conflict,
             (Status::INVALID_NAMESPACE, _) => Answer::UnknownVolume,
+            (Status::LBA_OUT_OF_RANGE, _) => Answer::OutOfRange,
             (Status::ABORTED_PREEMPT, _) => Answer::Aborted,
             (status, _) if status.sct() == PATH_RELATED => Answer::PathError,
             (status, _) => Answer::Error(format!("{status:?}")),
