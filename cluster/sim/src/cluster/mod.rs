@@ -53,7 +53,7 @@ use ashlar_env::Rng;
 use ashlar_env::timeout::within;
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, DiskFaults, Failure, Rate, Report};
-use ashlar_state::NodeRole;
+use ashlar_state::{FailureDomain, NodeRole};
 use futures_lite::future::{or, zip};
 
 use crate::agenda::row_of;
@@ -253,16 +253,23 @@ impl<'a> Scenario<'a> {
     async fn cold_start_with_losses(&self) {
         let bed = self.bed;
         let state = bed.state().expect("the cluster is healthy");
-        let spare_replicas = state.catalog().groups().values().map(|group| {
+        let group_losses = state.catalog().groups().values().map(|group| {
             // One of the remaining replica nodes must be able to own the group.
             let keyless =
                 group.replica_nodes().filter(|node| !state.master_keys().can_open(*node, group)).count()
                     as u8;
-            group.policy.replicas.saturating_sub(group.policy.min_replicas.max(keyless + 1))
+            // Further nodes can make up the minimum as spares.
+            let candidates = match group.failure_domain {
+                FailureDomain::Node => bed.with_role(NodeRole::Storage).len() as u8,
+                _ => group.policy.replicas,
+            };
+            let can_open = group.policy.replicas.saturating_sub(keyless + 1);
+            let can_write = candidates.saturating_sub(group.policy.min_replicas);
+            can_open.min(can_write).min(group.policy.tolerated_failures())
         });
         let spare_gateways = bed.with_role(NodeRole::Gateway).len() - 1;
         let losses =
-            usize::from(spare_replicas.min().unwrap_or(0)).min(bed.planned_voters() / 2).min(spare_gateways);
+            usize::from(group_losses.min().unwrap_or(0)).min(bed.planned_voters() / 2).min(spare_gateways);
         let is_owner = |it: &Machine| {
             state
                 .catalog()
