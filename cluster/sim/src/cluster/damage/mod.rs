@@ -299,9 +299,8 @@ async fn await_repair(bed: &Testbed) {
 
 /// Injects each kind of fault in turn, until `is_over` is set.
 pub(super) async fn inject_at_random(bed: &Testbed, is_over: &Cell<bool>) {
-    // The nemesis can make all other replicas of an open chunk stale. With a minimum of 1, it can do that to a
-    // sealed one too, and a stale replica has only a prefix.
-    let filter = |group: &Group, chunk: &Stored| chunk.seal.is_some() && group.policy.min_replicas > 1;
+    // The nemesis can leave a takeover with one replica, in which damage at the end of the log passes for a torn write.
+    let filter = |_: &Group, chunk: &Stored| chunk.seal.is_some();
     for fault in FAULTS.into_iter().cycle().skip(bed.env.random_below(4) as usize).take(FAULTS_MAX) {
         loop {
             bed.sleep_below(Duration::from_secs(3)).await;
