@@ -42,11 +42,6 @@ impl Fault {
         Self::Dialing,
         Self::KillAll,
     ];
-
-    /// Returns true if the other two nodes must keep serving while the fault lasts.
-    fn is_loss_of_one_node(self) -> bool {
-        !matches!(self, Self::Link | Self::Dialing | Self::KillAll)
-    }
 }
 
 struct Cluster<'a> {
@@ -170,7 +165,7 @@ fn run_faults(network: &Network, seed: u64, faults: u64) {
         let fault =
             Fault::ALL[if is_basic { number } else { random.below(Fault::ALL.len() as u64) } as usize];
         // A brief fault may end before or during a failover, and may hit a cluster that is still recovering.
-        let is_brief = !is_basic && (!fault.is_loss_of_one_node() || random.below(2) == 0);
+        let is_brief = !is_basic && (fault == Fault::KillAll || random.below(2) == 0);
         if !is_brief {
             cluster.wait_until_recovered(&load);
         }
