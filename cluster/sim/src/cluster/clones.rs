@@ -79,7 +79,9 @@ impl Scenario<'_> {
     /// Checks that the background work ends, and that nothing stays pinned without a need.
     pub(super) async fn audit_clones(&mut self) {
         let bed = self.bed;
-        // A disk fault may have stopped a copy.
+        // A disk fault may have stopped a copy, if a group can have its only replica on that disk.
+        let may_fail =
+            self.plan.has_disk_events && self.plan.groups.iter().any(|group| group.min_replicas < 2);
         let state = bed.state().expect("the cluster is healthy");
         for operation in state.operations().all().values() {
             let (OperationKind::FlattenVolume { id, .. }, Some(cause)) =
@@ -87,7 +89,7 @@ impl Scenario<'_> {
             else {
                 continue;
             };
-            if !self.plan.has_disk_events {
+            if !may_fail {
                 bed.env.fail("flatten", format!("{}: {cause}", operation.kind.describe()));
             }
             let Some(volume) = state.catalog().volumes().get(id) else { continue };
