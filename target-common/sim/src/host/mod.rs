@@ -513,9 +513,7 @@ impl Host {
                     self.env.marks().hit("host: abandoned write replaced");
                 }
             }
-            WriteEnd::Unknown | WriteEnd::Failed if self.volume.export.is_forwarded() => {
-                updates.abandon(began)
-            }
+            WriteEnd::Unknown | WriteEnd::Failed if self.volume.refuses_late_writes => updates.abandon(began),
             _ => drop(updates.end(began)),
         }
         if let Err(violation) = self.volume.checker().end_write(ticket, end) {

@@ -76,6 +76,8 @@ pub struct Volume {
     pub commands: Counter,
     /// Whether every write is on several nodes. An [impairment](Self::impair) then explains only path errors.
     pub is_redundant: bool,
+    /// Whether a whole node serves the volume. The targets alone do not refuse a write that its host has replaced.
+    pub refuses_late_writes: bool,
     /// The deviations that hosts accept.
     pub tolerance: Cell<Tolerance>,
     /// The faults that explain path errors.
@@ -102,6 +104,7 @@ impl Volume {
         extents: Vec<Range<u64>>,
     ) -> Self {
         Self {
+            refuses_late_writes: export.is_forwarded(),
             export,
             block_bytes,
             volatile_cache,

@@ -461,6 +461,7 @@ impl Tenant {
         model.disruptions = Rc::clone(&self.clients.disruptions);
         // With a lower minimum, the administrator may reduce the group to one replica.
         model.is_redundant = self.operator.uses_any_node() && self.plan.min_replicas > 1;
+        model.refuses_late_writes = true;
         let model = Rc::new(model);
         model.tolerance.set(self.tolerance);
         // The other replicas may be on nodes that are down.
