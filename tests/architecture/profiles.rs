@@ -20,6 +20,7 @@ const OFF_THE_DATA_PATH: &[&str] = &[
     "futures-channel",
     "getrandom",
     "hex",
+    "loom",
     "md-5",
     "plotters",
     "rcgen",

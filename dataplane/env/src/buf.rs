@@ -14,19 +14,21 @@
 //!
 //! Buffers allocated for a host count against its quota until they are freed; see [`BufOwner`].
 
+#[cfg(all(test, feature = "loom"))]
+mod models;
 mod quota;
 
 use std::fmt;
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
-use crossbeam_queue::{ArrayQueue, SegQueue};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use crate::cross_thread::{Arc, ArrayQueue, AtomicBool, AtomicUsize, Mutex, SegQueue};
 use crate::share::ProjectNumber;
 pub use quota::BufOwner;
 use quota::{Accounts, Charge, Payers};
@@ -529,6 +531,8 @@ pub struct Buf {
     len: usize,
 }
 
+type HeapBytes = std::sync::Arc<[u8]>;
+
 enum Inner {
     Pooled {
         /// `None` only while the buffer is being dropped.
@@ -536,7 +540,7 @@ enum Inner {
         pool: Arc<Pool>,
     },
     Static(&'static [u8]),
-    Heap(Arc<[u8]>),
+    Heap(HeapBytes),
 }
 
 impl Buf {
@@ -558,7 +562,7 @@ impl Buf {
 
     /// Wraps heap bytes. For use outside the I/O path, such as responses to admin commands.
     #[must_use]
-    pub fn from_heap(bytes: Arc<[u8]>) -> Self {
+    pub fn from_heap(bytes: HeapBytes) -> Self {
         let len = bytes.len();
         Self { inner: Inner::Heap(bytes), start: 0, len }
     }
@@ -621,7 +625,7 @@ impl Buf {
     pub fn leak(&self) {
         match &self.inner {
             Inner::Pooled { chunk, .. } => leak(chunk.as_ref()),
-            Inner::Heap(bytes) => std::mem::forget(Arc::clone(bytes)),
+            Inner::Heap(bytes) => std::mem::forget(HeapBytes::clone(bytes)),
             Inner::Static(_) => {}
         }
     }
@@ -632,7 +636,7 @@ impl Clone for Buf {
         let inner = match &self.inner {
             Inner::Pooled { chunk, pool } => Inner::Pooled { chunk: chunk.clone(), pool: Arc::clone(pool) },
             Inner::Static(bytes) => Inner::Static(bytes),
-            Inner::Heap(bytes) => Inner::Heap(Arc::clone(bytes)),
+            Inner::Heap(bytes) => Inner::Heap(HeapBytes::clone(bytes)),
         };
         Self { inner, start: self.start, len: self.len }
     }

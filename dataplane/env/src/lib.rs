@@ -14,6 +14,7 @@
 pub mod buf;
 pub mod clock;
 pub mod counts;
+pub mod cross_thread;
 pub mod disk;
 pub mod ipc;
 pub mod join;

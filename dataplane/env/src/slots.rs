@@ -9,10 +9,10 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Wake, Waker};
 
-use atomic_waker::AtomicWaker;
+use crate::cross_thread::{AtomicU64, AtomicWaker};
 
 const WORD_BITS: usize = u64::BITS as usize;
 
@@ -367,6 +367,53 @@ impl SlotTable {
         slot.is_used = false;
         self.free.push(at as u32);
         self.len -= 1;
+    }
+}
+
+#[cfg(feature = "loom")]
+#[cfg(test)]
+mod models {
+    use std::future::poll_fn;
+
+    use super::*;
+    use crate::cross_thread::model::{Memory, block_on, check, spawn};
+
+    /// A future that hands its waker to a new thread, which publishes `count` results and wakes it after each.
+    fn results_of_a_thread(count: usize) -> impl Future<Output = ()> {
+        let results: Vec<_> = (0..count).map(|_| Memory::default()).collect();
+        let mut unpublished = Some(results.clone());
+        poll_fn(move |cx| {
+            if let Some(results) = unpublished.take() {
+                let waker = cx.waker().clone();
+                spawn(move || {
+                    for result in results {
+                        result.write();
+                        waker.wake_by_ref();
+                    }
+                });
+            }
+            if results.iter().all(Memory::is_written) { Poll::Ready(()) } else { Poll::Pending }
+        })
+    }
+
+    #[test]
+    fn wakeups_from_two_threads_reach_their_slots() {
+        check(Some(3), || {
+            let mut slots = Slots::new(2);
+            for count in [1, 2] {
+                slots.insert_with(|| results_of_a_thread(count));
+            }
+            while block_on(poll_fn(|cx| slots.poll_next(cx))).is_some() {}
+        });
+    }
+
+    #[test]
+    fn wakeups_reach_a_slot_that_is_polled_alone() {
+        check(Some(3), || {
+            let mut slots = Slots::new(1);
+            let id = slots.insert_with(|| results_of_a_thread(2));
+            block_on(poll_fn(|cx| slots.poll_one(id, cx)));
+        });
     }
 }
 

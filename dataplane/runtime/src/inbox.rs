@@ -1,10 +1,9 @@
 //! Requests from other threads to a reactor.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
-use crossbeam_queue::ArrayQueue;
-
+use crate::cross_thread::{ArrayQueue, AtomicBool};
 use crate::env::ReactorEnv;
 use crate::messaging::doorbell::Doorbell;
 use crate::messaging::mesh::MeshEnd;

@@ -10,6 +10,7 @@
 //! | `runtime`, `env` | startup and shutdown of the reactors; the `ashlar-env` traits on one reactor |
 //! | `reactor` | the event loop, tasks and wakers, timers |
 //! | `messaging` | queues between reactors and from other threads, and cross-thread wakeups |
+//! | `cross_thread`, `models` | the primitives that loom replaces; the tests that run reactors under loom |
 //! | `net` | TCP sockets |
 //! | `rdma` | RDMA connections, on rdma-core |
 //! | `ipc` | Unix sockets, shared memory and eventfds of other processes |
@@ -25,6 +26,7 @@
 mod config;
 #[cfg(target_arch = "x86_64")]
 mod crc;
+mod cross_thread;
 mod disk;
 mod env;
 mod inbox;

@@ -9,9 +9,10 @@
 //! that of a host, so that one greedy host leaves buffers for the other hosts of its project.
 
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use super::CLASS_BYTES;
+use crate::cross_thread::{AtomicBool, AtomicU32, AtomicU64};
 use crate::share::ProjectNumber;
 
 /// Maximum ratio of a host's buffers to the free buffers.
@@ -22,7 +23,9 @@ const URGENT_QUOTA_RATIO: usize = 16;
 const PROJECT_FACTOR: usize = 2;
 /// The associativity of the account table.
 const WAYS: usize = 8;
-const SETS: usize = 128;
+// The time that loom takes grows with the number of atomics.
+const SETS: usize = if cfg!(feature = "loom") { 1 } else { 128 };
+const PROJECTS: usize = if cfg!(feature = "loom") { 0 } else { ProjectNumber::MAX as usize };
 
 /// The party to which buffers are charged. A host is identified by its IP address, which is known before the
 /// host sends its name; an unauthenticated host could also claim any number of names.
@@ -139,7 +142,7 @@ impl Account {
 
 impl Accounts {
     pub fn new() -> Self {
-        let count = SETS * WAYS + 1 + usize::from(ProjectNumber::MAX);
+        let count = SETS * WAYS + 1 + PROJECTS;
         Self(std::iter::repeat_with(Account::default).take(count).collect())
     }
 

@@ -17,9 +17,10 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::Ordering;
 
 use ashlar_env::Instant;
+use ashlar_env::cross_thread::{AtomicBool, AtomicU8};
 
 use super::Driver;
 use super::queue::{IoQueue, Stage};
@@ -75,7 +76,7 @@ struct Shared {
 
 impl Handshake {
     fn new(shadow: bool) -> Self {
-        Self(Arc::new(Shared { state: AtomicU8::new(State::Open as u8), shadow: shadow.into() }))
+        Self(Arc::new(Shared { state: AtomicU8::new(State::Open as u8), shadow: AtomicBool::new(shadow) }))
     }
 
     fn state(&self) -> State {
@@ -340,5 +341,69 @@ impl ReadQueue {
         self.io.free(slot);
         self.counters.completed += 1;
         self.outcomes.push_back(Outcome { token, result, memory });
+    }
+}
+
+#[cfg(feature = "loom")]
+#[cfg(test)]
+mod models {
+    use std::time::Duration;
+
+    use ashlar_env::cross_thread::model::{Memory, check, spawn};
+
+    use super::*;
+    use crate::testing::{Faults, Model};
+    use crate::{DmaRun, Layout};
+
+    /// Returns a read queue with a read that the controller never completes, and a time after the read's deadline.
+    fn stuck_read_queue() -> (ReadQueue, Model, Instant) {
+        let (layout, mut now) = (Layout::new(1, 4), Instant(1));
+        let mut model = Model::new(0, Faults { lost: 1000, ..Faults::default() }, layout);
+        let mut driver = Driver::new(Config::new(layout));
+        while !driver.is_ready() {
+            now = now.plus(Duration::from_millis(1));
+            model.advance(now);
+            driver.poll(&mut model, now);
+        }
+        let mut queue = driver.delegate(0).unwrap();
+        let runs = &[DmaRun { bus: 1 << 32, len: 4096 }];
+        let blocks = 4096 >> queue.namespaces[0].info.block_shift;
+        let read = Request { token: 7, nsid: 1, operation: Operation::Read, lba: 0, blocks, runs };
+        queue.submit(&mut model, now, &read).unwrap();
+        let late = queue.next_poll();
+        (queue, model, late)
+    }
+
+    #[test]
+    fn a_reset_that_races_with_a_timeout_frees_the_buffer_once_and_only_after_the_controller() {
+        check(None, || {
+            let (mut queue, mut model, now) = stuck_read_queue();
+            let (handshake, shadow) = (queue.handshake.clone(), !queue.doorbells.shadow);
+            let [buffer, rings] = [(); 2].map(|()| Memory::default());
+            let (controllers_buffer, drivers_rings) = (buffer.clone(), rings.clone());
+            let driver = spawn(move || {
+                handshake.close();
+                controllers_buffer.write();
+                handshake.release();
+                if handshake.is_idle() {
+                    assert!(drivers_rings.is_written(), "the read queue still uses the rings");
+                    handshake.open(shadow);
+                }
+            });
+            rings.write();
+            let mut outcomes = 0;
+            let mut poll = || {
+                queue.poll(&mut model, now);
+                while queue.pop_outcome().is_some() {
+                    assert!(buffer.is_written(), "the controller still uses the buffer");
+                    outcomes += 1;
+                }
+                assert!(outcomes == 0 || !queue.has_rings || queue.doorbells.shadow == shadow);
+            };
+            (0..3).for_each(|_| poll());
+            driver.join().unwrap();
+            poll();
+            assert_eq!(outcomes, 1);
+        });
     }
 }

@@ -7,8 +7,9 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::Ordering;
 
+use crate::cross_thread::{AtomicBool, fence};
 use crate::sys;
 
 /// The doorbell of one reactor.
@@ -16,11 +17,19 @@ use crate::sys;
 pub(crate) struct Doorbell {
     sleeping: AtomicBool,
     event: OwnedFd,
+    /// Takes the place of `event`, for which loom cannot wait.
+    #[cfg(feature = "loom")]
+    pub(crate) signal: ashlar_env::cross_thread::model::Signal,
 }
 
 impl Doorbell {
     pub(crate) fn new() -> io::Result<Self> {
-        Ok(Self { sleeping: AtomicBool::new(false), event: sys::eventfd()? })
+        Ok(Self {
+            sleeping: AtomicBool::new(false),
+            event: sys::eventfd()?,
+            #[cfg(feature = "loom")]
+            signal: Default::default(),
+        })
     }
 
     /// Wakes the reactor if it sleeps. Call after the work is visible.
@@ -28,7 +37,10 @@ impl Doorbell {
     pub(crate) fn ring(&self) {
         fence(Ordering::SeqCst);
         if self.sleeping.load(Ordering::Relaxed) && self.sleeping.swap(false, Ordering::Relaxed) {
+            #[cfg(not(feature = "loom"))]
             sys::signal_eventfd(self.event.as_fd());
+            #[cfg(feature = "loom")]
+            self.signal.set();
         }
     }
 

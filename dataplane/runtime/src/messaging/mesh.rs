@@ -7,12 +7,12 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
 use ashlar_env::{Mesh, ReactorId};
-use rtrb::{Consumer, Producer, RingBuffer};
 
+use crate::cross_thread::{AtomicBool, Consumer, Producer, RingBuffer, fence};
 use crate::messaging::doorbell::Doorbell;
 use crate::stats::ReactorStats;
 

@@ -140,6 +140,11 @@ impl Reactor {
         let mut events = self.events.borrow_mut();
         // The cached time is from the start of this iteration, which did no work.
         let since = self.now_ns();
+        #[cfg(feature = "loom")]
+        let timeout = timeout.or_else(|| {
+            self.doorbell.signal.wait();
+            Some(0)
+        });
         let count = self.epoll.wait(&mut events, timeout);
         // The woken tasks run before the next iteration reads the clock.
         self.read_clock();

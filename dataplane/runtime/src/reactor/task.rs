@@ -9,17 +9,15 @@
 //! mistakes a timer that expires before the first task has run for an empty run queue. Its sleep also costs 8
 //! system calls.
 
-use std::cell::{Cell, RefCell, UnsafeCell};
+use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use crossbeam_queue::SegQueue;
-use glommio::TaskQueueHandle;
-
+use crate::cross_thread::{AtomicBool, SegQueue, UnsafeCell, spawn_local};
 use crate::messaging::doorbell::Doorbell;
 use crate::reactor::Reactor;
 use crate::reactor::stalls::StallDetector;
@@ -31,9 +29,10 @@ struct ThreadId(u64);
 impl ThreadId {
     fn current() -> Self {
         static LAST_ID: AtomicU64 = AtomicU64::new(0);
-        thread_local! {
-            static CURRENT: Cell<u64> = const { Cell::new(0) };
-        }
+        #[cfg(not(feature = "loom"))]
+        thread_local!(static CURRENT: Cell<u64> = const { Cell::new(0) });
+        #[cfg(feature = "loom")]
+        loom::thread_local!(static CURRENT: Cell<u64> = Cell::new(0));
         CURRENT.with(|id| {
             if id.get() == 0 {
                 id.set(LAST_ID.fetch_add(1, Ordering::Relaxed) + 1);
@@ -123,7 +122,7 @@ impl TaskWaker {
         assert_eq!(self.owner, ThreadId::current(), "a task stays on its reactor");
         // SAFETY: this is the owning thread, and no other reference to the contents exists: the closures
         // passed here neither run nor drop a task, so this function is not re-entered.
-        f(unsafe { &mut *self.local.get() })
+        self.local.with_mut(|local| f(unsafe { &mut *local }))
     }
 
     /// Records that the task is about to be polled with glommio's `waker`.
@@ -254,11 +253,7 @@ pub(crate) fn spawn_boxed(
         })
         .await;
     };
-    // glommio's plain spawn would run the task immediately, inside the spawning task.
-    glommio::executor()
-        .spawn_local_into(wrapper, TaskQueueHandle::default())
-        .expect("each executor has its default queue")
-        .detach();
+    spawn_local(wrapper);
 }
 
 /// The registration of a live task.
