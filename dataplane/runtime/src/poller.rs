@@ -154,7 +154,7 @@ impl<M: Send + 'static> Poller<M> {
         let reactor = self.env.reactor();
         reactor.doorbell.announce_sleep();
         let has_work = !reactor.remote_wakeups.is_empty()
-            || self.mesh.has_work()
+            || !self.mesh.prepare_sleep()
             || self.inbox.has_work()
             || reactor.polled.arm_all()
             || !self.env.disks().prepare_rings_for_sleep();

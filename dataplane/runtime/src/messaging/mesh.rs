@@ -1,8 +1,8 @@
 //! Links between reactors: one bounded single-producer queue for each ordered pair.
 //!
 //! A reactor that is awake polls its queues in every loop iteration; only a sleeping one is woken by its
-//! doorbell. Backpressure works the same way: a sender that finds a link full flags it, and a receiver that
-//! takes a message from a flagged link rings the sender's doorbell.
+//! doorbell. Backpressure works the same way: a reactor that goes to sleep flags the full links for which its
+//! tasks wait, and a receiver that takes a message from a flagged link clears the flag and rings the sender's doorbell.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use crate::stats::ReactorStats;
 /// second one, on which it sees the flag.
 const CAPACITY_MIN: usize = 2;
 
-/// Set while the sender of a link waits for space.
+/// Set by the sender of a link before it sleeps while the link is full.
 type FullFlag = Arc<AtomicBool>;
 
 /// One reactor's ends of all its links, before they move to its thread.
@@ -104,8 +104,23 @@ impl<M> MeshEnd<M> {
         }
     }
 
+    /// Flags the links for which tasks wait. Returns false if a task can proceed, so that the reactor must not sleep.
+    ///
+    /// Call it before every sleep, after the announcement. A flag set earlier may be gone although its link is full:
+    /// the receiver took a message and cleared the flag, and another task of this reactor filled the link again.
+    pub(crate) fn prepare_sleep(&self) -> bool {
+        let inner = &*self.inner;
+        if inner.waiters.get() > 0 {
+            for sender in inner.senders.iter().filter(|sender| !sender.waiting.borrow().is_empty()) {
+                sender.full_flag.store(true, Ordering::Relaxed);
+            }
+            fence(Ordering::SeqCst);
+        }
+        !self.has_work()
+    }
+
     /// Returns true if a waiting task can proceed because a message or link space is available.
-    pub(crate) fn has_work(&self) -> bool {
+    fn has_work(&self) -> bool {
         let inner = &*self.inner;
         let messages = inner.receiver.borrow().is_some()
             && inner.receivers.borrow().iter().any(|(queue, _)| !queue.is_empty());
@@ -172,11 +187,6 @@ impl<M: Send + 'static> Mesh<M> for MeshEnd<M> {
         if !sender.queue.borrow().is_full() {
             return Poll::Ready(());
         }
-        sender.full_flag.store(true, Ordering::Relaxed);
-        fence(Ordering::SeqCst);
-        if !sender.queue.borrow().is_full() {
-            return Poll::Ready(());
-        }
         let mut waiting = sender.waiting.borrow_mut();
         if !waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
             waiting.push(cx.waker().clone());
@@ -201,5 +211,28 @@ impl<M: Send + 'static> Mesh<M> for MeshEnd<M> {
         }
         *inner.receiver.borrow_mut() = Some(cx.waker().clone());
         Poll::Pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sys::take_eventfd;
+
+    #[test]
+    fn a_sleeping_sender_is_woken_although_another_task_took_the_first_free_place() {
+        let doorbells = [(); 2].map(|()| Arc::new(Doorbell::new().unwrap()));
+        let mut ends = links(doorbells.to_vec(), 2).into_iter().map(|end| MeshEnd::new(end, Arc::default()));
+        let (sender, receiver, to) = (ends.next().unwrap(), ends.next().unwrap(), ReactorId(1));
+        let mut cx = Context::from_waker(Waker::noop());
+        while sender.try_send(to, ()).is_ok() {}
+        assert!(sender.poll_capacity(&mut cx, to).is_pending());
+        for round in 0..2 {
+            doorbells[0].announce_sleep();
+            assert!(sender.prepare_sleep());
+            assert!(receiver.poll_recv(&mut cx).is_ready());
+            assert!(take_eventfd(doorbells[0].event()), "the sender sleeps on in round {round}");
+            sender.try_send(to, ()).unwrap();
+        }
     }
 }
