@@ -16,10 +16,6 @@ use crate::cross_thread::{AtomicBool, Consumer, Producer, RingBuffer, fence};
 use crate::messaging::doorbell::Doorbell;
 use crate::stats::ReactorStats;
 
-/// The minimum link capacity. If the receiver misses the sender's flag on one message, a full link has a
-/// second one, on which it sees the flag.
-const CAPACITY_MIN: usize = 2;
-
 /// Set by the sender of a link before it sleeps while the link is full.
 type FullFlag = Arc<AtomicBool>;
 
@@ -27,14 +23,14 @@ type FullFlag = Arc<AtomicBool>;
 pub(crate) struct Endpoints<M> {
     local_id: ReactorId,
     senders: Vec<(Producer<M>, FullFlag)>,
-    receivers: Vec<(Consumer<M>, FullFlag)>,
+    receivers: Vec<Receiver<M>>,
     doorbells: Arc<[Arc<Doorbell>]>,
 }
 
 /// Creates the links between `doorbells.len()` reactors, each holding `capacity` messages.
 pub(crate) fn links<M>(doorbells: Vec<Arc<Doorbell>>, capacity: usize) -> Vec<Endpoints<M>> {
     let doorbells: Arc<[Arc<Doorbell>]> = doorbells.into();
-    let count = doorbells.len();
+    let (count, capacity) = (doorbells.len(), capacity.max(1));
     let mut endpoints: Vec<Endpoints<M>> = (0..count)
         .map(|local_id| Endpoints {
             local_id: ReactorId(local_id as u16),
@@ -45,10 +41,10 @@ pub(crate) fn links<M>(doorbells: Vec<Arc<Doorbell>>, capacity: usize) -> Vec<En
         .collect();
     for from in 0..count {
         for to in 0..count {
-            let (producer, consumer) = RingBuffer::new(capacity.max(CAPACITY_MIN));
+            let (producer, queue) = RingBuffer::new(capacity);
             let full_flag = FullFlag::default();
             endpoints[from].senders.push((producer, Arc::clone(&full_flag)));
-            endpoints[to].receivers.push((consumer, full_flag));
+            endpoints[to].receivers.push(Receiver { queue, full_flag, capacity, taken_since_fence: 0 });
         }
     }
     endpoints
@@ -68,7 +64,7 @@ impl<M> Clone for MeshEnd<M> {
 struct Inner<M> {
     local_id: ReactorId,
     senders: Vec<Sender<M>>,
-    receivers: RefCell<Vec<(Consumer<M>, FullFlag)>>,
+    receivers: RefCell<Vec<Receiver<M>>>,
     /// The link to poll first, rotated so that no link starves the others.
     next: Cell<usize>,
     receiver: RefCell<Option<Waker>>,
@@ -81,6 +77,28 @@ struct Sender<M> {
     queue: RefCell<Producer<M>>,
     full_flag: FullFlag,
     waiting: RefCell<Vec<Waker>>,
+}
+
+struct Receiver<M> {
+    queue: Consumer<M>,
+    full_flag: FullFlag,
+    capacity: usize,
+    taken_since_fence: usize,
+}
+
+impl<M> Receiver<M> {
+    /// Clears the link's flag after a message was taken. Returns true if the flag was set.
+    ///
+    /// Without a fence here, the receiver may miss the flag while the sender misses the free place. One fence for every
+    /// `capacity` messages suffices: a sender sleeps only on a full link, so that many messages are still to be taken.
+    fn take_flag(&mut self) -> bool {
+        self.taken_since_fence += 1;
+        if self.taken_since_fence == self.capacity {
+            self.taken_since_fence = 0;
+            fence(Ordering::SeqCst);
+        }
+        self.full_flag.load(Ordering::Relaxed) && self.full_flag.swap(false, Ordering::Relaxed)
+    }
 }
 
 impl<M> MeshEnd<M> {
@@ -123,7 +141,7 @@ impl<M> MeshEnd<M> {
     fn has_work(&self) -> bool {
         let inner = &*self.inner;
         let messages = inner.receiver.borrow().is_some()
-            && inner.receivers.borrow().iter().any(|(queue, _)| !queue.is_empty());
+            && inner.receivers.borrow().iter().any(|link| !link.queue.is_empty());
         messages
             || inner.waiters.get() > 0
                 && inner.senders.iter().any(|s| !s.waiting.borrow().is_empty() && !s.queue.borrow().is_full())
@@ -135,7 +153,7 @@ impl<M> MeshEnd<M> {
             return false;
         }
         let inner = &*self.inner;
-        if inner.receivers.borrow().iter().any(|(queue, _)| !queue.is_empty())
+        if inner.receivers.borrow().iter().any(|link| !link.queue.is_empty())
             && let Some(waker) = inner.receiver.borrow_mut().take()
         {
             waker.wake();
@@ -201,10 +219,10 @@ impl<M: Send + 'static> Mesh<M> for MeshEnd<M> {
         let count = receivers.len();
         for step in 0..count {
             let from = (inner.next.get() + step) % count;
-            let (queue, full_flag) = &mut receivers[from];
-            let Ok(message) = queue.pop() else { continue };
+            let link = &mut receivers[from];
+            let Ok(message) = link.queue.pop() else { continue };
             inner.next.set((from + 1) % count);
-            if full_flag.load(Ordering::Relaxed) && full_flag.swap(false, Ordering::Relaxed) {
+            if link.take_flag() {
                 inner.doorbells[from].ring();
             }
             return Poll::Ready((ReactorId(from as u16), message));
