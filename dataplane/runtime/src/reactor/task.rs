@@ -61,7 +61,8 @@ impl RemoteWakeups {
     pub(crate) fn poll(&self) -> bool {
         let mut did_work = false;
         while let Some(waker) = self.queue.pop() {
-            waker.queued.store(false, Ordering::SeqCst);
+            // Unlike a store, a swap shows the task what other threads wrote before they found it already queued.
+            waker.queued.swap(false, Ordering::SeqCst);
             waker.wake_local();
             did_work = true;
         }
