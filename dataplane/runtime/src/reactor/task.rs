@@ -13,8 +13,8 @@ use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
 use crate::cross_thread::{AtomicBool, SegQueue, UnsafeCell, spawn_local};
@@ -95,7 +95,8 @@ pub(crate) struct TaskWaker {
     /// Accessed only by the owning thread. `None` after the task has ended.
     local: UnsafeCell<Option<Local>>,
     queued: AtomicBool,
-    remote_wakeups: Arc<RemoteWakeups>,
+    /// Weak, because the queue holds wakers, and nothing empties it after the reactor has stopped.
+    remote_wakeups: Weak<RemoteWakeups>,
 }
 
 // SAFETY: `local` is accessed only on the owning thread, which every access checks. If the last reference is
@@ -107,7 +108,7 @@ unsafe impl Sync for TaskWaker {}
 
 impl TaskWaker {
     /// The waker of a task of this thread that is about to be started.
-    fn new(remote_wakeups: Arc<RemoteWakeups>, count: Rc<Cell<usize>>) -> Self {
+    fn new(remote_wakeups: Weak<RemoteWakeups>, count: Rc<Cell<usize>>) -> Self {
         let mut local = Local { waker: None, runnable: false, count };
         local.set_runnable(true);
         Self {
@@ -168,9 +169,11 @@ impl Wake for TaskWaker {
     fn wake_by_ref(self: &Arc<Self>) {
         if self.owner == ThreadId::current() {
             self.wake_local();
-        } else if !self.queued.swap(true, Ordering::SeqCst) {
-            self.remote_wakeups.queue.push(Arc::clone(self));
-            self.remote_wakeups.doorbell.ring();
+        } else if !self.queued.swap(true, Ordering::SeqCst)
+            && let Some(remote_wakeups) = self.remote_wakeups.upgrade()
+        {
+            remote_wakeups.queue.push(Arc::clone(self));
+            remote_wakeups.doorbell.ring();
         }
     }
 }
@@ -267,7 +270,7 @@ struct Registration {
 impl Registration {
     fn new(reactor: &Rc<Reactor>) -> Self {
         let count = Rc::clone(&reactor.tasks.runnable);
-        let waker = Arc::new(TaskWaker::new(Arc::clone(&reactor.remote_wakeups), count));
+        let waker = Arc::new(TaskWaker::new(Arc::downgrade(&reactor.remote_wakeups), count));
         let index = reactor.tasks.add(Arc::clone(&waker));
         reactor.stats.tasks_spawned.add(1);
         reactor.stats.tasks.add(1);
