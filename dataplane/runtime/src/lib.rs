@@ -33,6 +33,8 @@ mod inbox;
 mod ipc;
 mod memory;
 mod messaging;
+#[cfg(all(test, feature = "loom"))]
+mod models;
 mod net;
 mod poller;
 mod rdma;
