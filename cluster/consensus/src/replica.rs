@@ -12,7 +12,7 @@ use crate::ids::{ClusterId, NodeId};
 use crate::membership::{MEMBERS_MAX, Membership, MembershipError, Notice};
 use crate::profile::Profile;
 
-/// Identifies a snapshot or a backup, and the version of its format.
+/// Identifies a snapshot or a backup. The version of its format is that of the state machine inside it.
 const MAGIC: [u8; 8] = *b"ASHRAFT1";
 
 /// The caller's replicated state. Its methods must be deterministic.

@@ -20,7 +20,7 @@ use crate::entry;
 use crate::ids::{ClusterId, NodeId};
 use crate::storage::{Change, Key, Storage, StorageError};
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 100;
 const IDENTITY: Key = (0, 0, 0);
 const HARD_STATE: Key = (0, 0, 1);
 const SNAPSHOT: Key = (0, 0, 2);

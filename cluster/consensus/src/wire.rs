@@ -24,7 +24,7 @@ pub const APPEND_BYTES: u64 = 256 << 10;
 const ENTRIES_MAX: usize = APPEND_BYTES as usize / 4 + 1;
 /// The longest context is the `raft` crate's mark of a leadership transfer.
 const CONTEXT_BYTES_MAX: usize = 16;
-pub const VERSION: u8 = 3;
+pub const VERSION: u8 = 100;
 
 /// The Raft messages that may cross the network. The position is the wire code. Proposals, reads and
 /// snapshots have messages of their own.

@@ -15,7 +15,7 @@ pub(crate) const CONTACTS_MAX: usize = 64;
 /// The largest number of [`Endorsements`]. They must fit into a [`Grant`] with the contacts.
 const ENDORSEMENTS_MAX: usize = 16;
 const CERTIFICATE_BYTES_MAX: usize = 16 << 10;
-const VERSION: u8 = 1;
+const VERSION: u8 = 100;
 /// The flags of a [`Local`].
 const HAS_CREDENTIALS: u8 = 1;
 const HAS_NEXT_KEY: u8 = 2;

@@ -27,7 +27,7 @@ fn refused_debug(arguments: &[&str]) -> String {
 
 #[test]
 fn an_older_data_directory_is_refused_unchanged() {
-    for layout in ["1", "2"] {
+    for layout in ["1", "3"] {
         let dir = NodeDir::new();
         fs::create_dir(dir.data()).unwrap();
         let file = dir.data().join(FILE_NAME);
@@ -71,8 +71,8 @@ fn an_older_device_is_refused_unchanged() {
         geometry,
     }
     .encode();
-    // Version 1 has the same fields.
-    superblock[12] = 1;
+    // The last version of development builds has the same fields.
+    superblock[12] = 10;
     let crc = crc32c(&[&superblock[..8], &superblock[12..]].concat());
     superblock[8..12].copy_from_slice(&crc.to_le_bytes());
     let dir = NodeDir::new();

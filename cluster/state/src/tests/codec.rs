@@ -66,12 +66,12 @@ fn state_round_trips() {
 #[test]
 fn golden_state_hashes() {
     // The hashes cover the version number, which also rises for changes of the peer protocol.
-    const LAST_CHANGED_IN: u16 = 25;
+    const LAST_CHANGED_IN: u16 = 100;
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.limited_to(LAST_CHANGED_IN).hash().to_string()),
         [
-            "4dc7d215f55a0aaea7d17e1cb48e4d65ef7fd1fc4cfef190eedb9695ba1d56e5",
-            "27156b9cbb34dcf1c43f5636ec2094e13bd02e2c52d8043312f7114615bd7d54",
+            "5105b7964f23a22e518fe54bcfbea22c92c2fad61fa960c2dcbec05376150e5b",
+            "6810e9fdf4a7a4664aa88461bc1265b94ca69e03883e492a8c3f29b76aab170d",
         ]
     );
 }

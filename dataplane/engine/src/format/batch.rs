@@ -19,7 +19,7 @@ pub const ITEM_BYTES: usize = 40;
 pub const ITEMS_MAX: usize = 8192;
 
 const MAGIC: [u8; 8] = *b"ASHLbat\n";
-const VERSION: u8 = 2;
+const VERSION: u8 = 100;
 const TAG_AT: usize = 8;
 
 /// The tag covers all bytes of the header from here on.

@@ -27,7 +27,7 @@ use crate::ids::{
 pub const HEADER_BYTES: usize = TAG_AT + TAG_BYTES;
 
 const MAGIC: [u8; 8] = *b"ASHLchk\n";
-const VERSION: u32 = 16;
+const VERSION: u32 = 100;
 const DUPLICATE_AT: usize = 28;
 const FLAGS_AT: usize = 29;
 const LOCATION_AT: usize = 32;

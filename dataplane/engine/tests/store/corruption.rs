@@ -83,7 +83,7 @@ fn each_open_failure_has_its_own_error() {
         b[1080] = 0x53;
     };
     assert_open_fails(move |env, disk| both(env, disk, beyond), OpenError::Foreign);
-    assert_open_fails(|env, disk| both(env, disk, |b| resealed(b, 12, 99)), OpenError::Newer { found: 99 });
+    assert_open_fails(|env, disk| both(env, disk, |b| resealed(b, 12, 199)), OpenError::Newer { found: 199 });
     assert_open_fails(|env, disk| both(env, disk, |b| resealed(b, 12, 1)), OpenError::Older { found: 1 });
     assert_open_fails(
         |env, disk| both(env, disk, |b| resealed(b, 17, 1)),

@@ -21,8 +21,7 @@ pub struct ReservationRecord {
     pub holder: Option<[u8; 16]>,
     /// Host and key, ascending by host.
     pub registrants: Vec<([u8; 16], u64)>,
-    /// The SCSI nexuses among the registrants, in the same order. Omitted if empty, as in records that
-    /// predate iSCSI support.
+    /// The SCSI nexuses among the registrants, in the same order. Omitted if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nexuses: Vec<NexusRecord>,
 }

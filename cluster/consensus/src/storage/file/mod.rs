@@ -34,8 +34,8 @@ use super::{Change, Key, Storage, StorageError, StorageErrorKind};
 
 const RECORDS: TableDefinition<'_, Key, &[u8]> = TableDefinition::new("raft");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
-/// Development builds have used 1 and 2.
-const LAYOUT: u64 = 3;
+/// The version of the data directory. Development builds have used numbers below 100.
+const LAYOUT: u64 = 100;
 /// Records are read only at startup, so a cache is of little use. The default is 1 GiB.
 const CACHE_BYTES: usize = 4 << 20;
 /// The file contains keys and secrets.

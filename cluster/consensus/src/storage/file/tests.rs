@@ -244,7 +244,7 @@ fn foreign_files_and_other_versions_are_rejected() {
         assert_eq!(read_bytes(bytes).unwrap_err().kind, StorageErrorKind::Corrupt);
     }
     let (directory, path) = directory();
-    for layout in [1, 2, LAYOUT + 1] {
+    for layout in [1, 3, LAYOUT + 1] {
         set_layout(&path, layout.to_string().as_bytes());
         let error = read_bytes(&fs::read(&path).unwrap()).unwrap_err();
         assert_eq!(error.kind, StorageErrorKind::Version);

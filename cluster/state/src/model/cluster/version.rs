@@ -10,8 +10,8 @@ use std::ops::RangeInclusive;
 
 use crate::{Action, NodeProfile};
 
-/// The cluster version of this release. Development builds have used the lower numbers, and are refused by them.
-pub const CLUSTER_VERSION: u16 = 25;
+/// The cluster version of this release. Development builds have used numbers below 100, and are refused.
+pub const CLUSTER_VERSION: u16 = 100;
 
 /// The cluster versions that this build supports.
 pub const CLUSTER_VERSIONS: RangeInclusive<u16> = CLUSTER_VERSION..=LATEST_VERSION;

@@ -21,7 +21,7 @@ use crate::ids::{
 pub const MAGIC: [u8; 8] = [0x89, b'A', b'L', b'R', 0x0D, 0x0A, 0x1A, 0x0A];
 
 /// The version of the format.
-pub const VERSION: u16 = 4;
+pub const VERSION: u16 = 100;
 
 /// Bytes of a header without extents.
 pub const FIXED_BYTES: usize = 64;

@@ -41,8 +41,8 @@ pub const PAGE_BYTES: u32 = 4096;
 /// Bytes that precede the data of a slot: the two copies of its header.
 pub const SLOT_HEADERS_BYTES: u32 = 2 * PAGE_BYTES;
 
-/// The only version that is written and read. Development builds have used 1 to 9.
-pub const VERSION: u16 = 10;
+/// The only version that is written and read. Development builds have used numbers below 100.
+pub const VERSION: u16 = 100;
 
 /// Known incompatible feature flags (none so far). A device with any other incompatible flag cannot be read.
 pub const INCOMPATIBLE_KNOWN: u64 = 0;

@@ -298,8 +298,8 @@ mod tests {
 
     #[test]
     fn each_defect_has_its_own_error() {
-        assert_eq!(with(|b| b[12] = 9), Err(DecodeError::Older(9)));
-        assert_eq!(with(|b| b[12] = 11), Err(DecodeError::Newer(11)));
+        assert_eq!(with(|b| b[12] = 10), Err(DecodeError::Older(10)));
+        assert_eq!(with(|b| b[12] = 101), Err(DecodeError::Newer(101)));
         assert_eq!(with(|b| b[107] = 1), Err(DecodeError::Field("size of the state area")));
         assert_eq!(with(|b| b[16] = 4), Err(DecodeError::Features(4)));
         assert_eq!(with(|b| b[200] = 1), Err(DecodeError::Field("reserved range")));
