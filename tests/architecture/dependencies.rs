@@ -128,7 +128,12 @@ const TABLE: &[Row] = &[
         &["ashlar-sim"],
         false,
     ),
-    row("ashlar-mirror", &["ashlar-api", "ashlar-control", "ashlar-env", "ashlar-state"], &[], true),
+    row(
+        "ashlar-mirror",
+        &["ashlar-api", "ashlar-control", "ashlar-env", "ashlar-state"],
+        &["ashlar-sim"],
+        true,
+    ),
     row(
         "ashlar-api-server",
         &[

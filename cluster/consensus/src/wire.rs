@@ -277,3 +277,71 @@ pub struct Transmit {
     /// At most [`FRAME_BYTES_MAX`](crate::FRAME_BYTES_MAX) bytes.
     pub frame: Vec<u8>,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entry::{Origin, Request};
+    use crate::profile::Profile;
+
+    /// `wire.golden` has a line for each frame, with its bytes in hexadecimal. A forwarded operation has the same
+    /// encoding as in the log.
+    #[test]
+    fn the_encoding_of_frames_and_log_entries_is_stable() {
+        let [node, other] = [2, 3].map(|number| NodeId::new(number).unwrap());
+        let (incarnation, data) = (Incarnation { node, number: 4 }, Bytes::from_static(b"data"));
+        let profile = Profile { domain: "rack".into(), eligible: true };
+        let requests = [
+            Request::Command(data.clone()),
+            Request::Join(profile.clone()),
+            Request::Admit(profile.clone(), data.clone()),
+            Request::SetProfile(other, profile),
+            Request::Remove(other),
+        ];
+        let origin = Origin { node, boot: 5, sequence: 7, floor: 6 };
+        let operations = requests.into_iter().map(|request| Operation::Request(origin, request)).chain([
+            Operation::Empty,
+            Operation::Begin { incarnation, boot: 5 },
+            Operation::Revoke(incarnation),
+            Operation::End { incarnation, voters_version: 6 },
+            Operation::Promote(node),
+            Operation::Demote(node),
+            Operation::Drop(node),
+        ]);
+        let raft = RAFT_TYPES.map(|msg_type| {
+            let entry = entry::from_payload(4, 8, &Operation::Drop(node).encode()).unwrap();
+            Message::Raft(Box::new(eraftpb::Message {
+                msg_type,
+                term: 9,
+                log_term: 7,
+                index: 3,
+                commit: 2,
+                commit_term: 6,
+                reject: true,
+                reject_hint: 1,
+                context: data.clone(),
+                entries: Vec::from_iter((msg_type == MessageType::MsgAppend).then_some(entry)).into(),
+                ..eraftpb::Message::default()
+            }))
+        });
+        let (mark, sent) = (ReadMark { boot: 1, sequence: 2 }, Instant(300));
+        let id = TransferId { term: 1, index: 2, size_bytes: 30, checksum: 4 };
+        let expired = vec![Incarnation { node: other, number: 5 }];
+        let others = [
+            Message::ReadRequest(mark),
+            Message::ReadIndex { mark, index: 3 },
+            Message::Chunk { id, offset: 5, data },
+            Message::ChunkAck { id, received_bytes: 6 },
+            Message::LeaseRequest { number: 1, sent, remaining: Duration::new(2, 3) },
+            Message::LeaseGrant { number: 1, sent, commit: 2, commit_term: 3 },
+            Message::LeaseReport(Report { voters_version: 1, suspected: vec![incarnation], expired }),
+        ];
+        let frames = operations.map(Message::Forward).chain(raft).chain(others).map(|message| {
+            let frame = Frame { cluster: ClusterId(1), to: other, message };
+            let bytes = frame.encode();
+            assert_eq!(Frame::decode(&bytes), Ok(frame));
+            bytes
+        });
+        ashlar_sim::schema::assert_bytes(frames, include_str!("wire.golden"));
+    }
+}

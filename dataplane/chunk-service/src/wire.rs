@@ -662,4 +662,65 @@ mod tests {
         assert_eq!(decode(&[4], None, Some(3)), None);
         assert_eq!(decode(&[], Some(3), Some(3)), None);
     }
+
+    /// `wire.golden` has a line for each message, with its bytes in hexadecimal.
+    #[test]
+    fn the_encoding_of_the_other_messages_is_stable() {
+        let ChunkState { stat: ChunkStat { id, epoch, secret, .. }, place, class, .. } = state(11);
+        let (lane, store_numbers) = (LANE, StoreNumbers { active: 12, retained: 13 });
+        let requests = [
+            PoolRequest::Status,
+            PoolRequest::Create { id, epoch, secret, reserve: Reserve::Log, store_numbers, class },
+            PoolRequest::Seal { id, epoch, seal: Seal { length: 14 } },
+            PoolRequest::Delete { id, epoch },
+            PoolRequest::Locate { id },
+            PoolRequest::Fence { key: lane.key, epoch, store_numbers },
+            PoolRequest::List { lane, after: Some(id) },
+            PoolRequest::Reserve { lane, epoch, segments: 15, force: true, store_numbers, class },
+            PoolRequest::Gc { lane, class },
+            PoolRequest::ListenForGc { lane, response: GcResponse::NoProgress },
+            PoolRequest::AnnounceRepair { lane, rank: RepairRank::MOVE },
+        ];
+        let inventory = Inventory::Partial;
+        let space = ClassSpace {
+            class,
+            slots: [1, 2, 3, 4],
+            free: [5, 6, 7, 8],
+            writable_devices: 2,
+            has_failed: true,
+        };
+        let status =
+            PoolStatus { sequence: 1, generation: 2, chunk_bytes: 3, align_bytes: 4, space, inventory };
+        let (error, detail) = (
+            Some(StoreError::NotAtEnd { end: 5, offset: 6 }),
+            Detail::Page { fence: epoch, last: None, inventory },
+        );
+        let (target, source) = (ChunkAddress { id, place }, ChunkAddress { id: state(1).stat.id, place });
+        let verification = Verification::Checksum { value: 7 };
+        let spec = CopySpec { length: 8, verification, reads_back: true, rank: RepairRank::MOVE };
+        let gather = GatherFields {
+            target,
+            epoch,
+            offset: 1,
+            source,
+            length: 2,
+            ranges_at: 4,
+            seed: ChecksumSeed(5),
+            checksum: 6,
+            range_count: 7,
+            head_bytes: 8,
+        };
+        let others = [
+            Header::Read { id, place, offset: 16 }.encode(),
+            Header::Gather.encode(),
+            gather.encode(),
+            state(11).encode(),
+            PoolArgs { error: error.clone(), status: Some(status), class_count: 2, detail }.encode(),
+            IoStatus { error, is_failing: true, has_moved: false }.encode(),
+            PullRequest { target, epoch, pull: Pull { source_node: 9, source, spec } }.encode(),
+            Some(CopyError::Target(StoreError::Fenced { fence: 7 })).encode(),
+        ];
+        let messages = requests.into_iter().map(|request| Header::Pool { request }.encode()).chain(others);
+        ashlar_sim::schema::assert_bytes(messages, include_str!("wire.golden"));
+    }
 }

@@ -38,6 +38,7 @@ pub mod marks;
 pub mod planted;
 pub mod rng;
 pub mod scenario;
+pub mod schema;
 pub mod script;
 pub mod selection;
 mod world;

@@ -325,4 +325,10 @@ mod tests {
             assert!(!check(&[extent], None), "{extent:?}");
         }
     }
+
+    #[test]
+    fn the_schema_of_the_messages_is_stable() {
+        use ashlar_sim::schema::{assert_schema, schema_of};
+        assert_schema(&[schema_of::<Request>(), schema_of::<Header>()].concat(), include_str!("wire.schema"));
+    }
 }

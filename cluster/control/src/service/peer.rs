@@ -540,4 +540,11 @@ mod tests {
         assert_eq!(decode_relayed(&bytes), Some(replies));
         assert_eq!(decode_relayed(&bytes[..bytes.len() - 1]), None);
     }
+
+    #[test]
+    fn the_schema_of_calls_and_replies_is_stable() {
+        use ashlar_sim::schema::{assert_schema, schema_of};
+        let schema = [schema_of::<Call>(), schema_of::<Result<Response, ApiError>>()].concat();
+        assert_schema(&schema, include_str!("tests/calls.schema"));
+    }
 }

@@ -318,4 +318,14 @@ mod tests {
             }
         }
     }
+
+    /// `postcard` encodes fields and variants by their position, so their order is a part of the format.
+    #[test]
+    fn the_schema_of_the_messages_is_stable() {
+        use ashlar_sim::schema::{assert_schema, schema_of};
+        assert_schema(
+            &[schema_of::<Request>(), schema_of::<Reply>()].concat(),
+            include_str!("message.schema"),
+        );
+    }
 }

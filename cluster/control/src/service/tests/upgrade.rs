@@ -78,3 +78,9 @@ fn node_that_missed_the_rise_cannot_return_with_the_old_version() {
         assert!(cluster.process(3).control.state().exports().hosts().is_empty(), "it has received no entry");
     });
 }
+
+#[test]
+fn the_schema_of_the_commands_in_the_log_is_stable() {
+    use ashlar_sim::schema::{assert_schema, schema_of};
+    assert_schema(&schema_of::<ashlar_state::Proposal>(), include_str!("proposals.schema"));
+}
