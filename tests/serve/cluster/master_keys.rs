@@ -26,7 +26,7 @@ pub(super) fn write_keys(dir: &NodeDir, numbers: &[u8]) {
     fs::rename(dir.path("draft"), dir.path("keys")).unwrap();
 }
 
-fn set_source(dir: &NodeDir, line: &str) {
+pub(super) fn set_source(dir: &NodeDir, line: &str) {
     write_keys(dir, &[1]);
     let config = fs::read_to_string(dir.config()).unwrap();
     fs::write(dir.config(), format!("{config}[security]\n{line}\n")).unwrap();
@@ -42,7 +42,7 @@ fn is_stored(dir: &NodeDir, text: &str) -> bool {
     String::from_utf8_lossy(&fs::read(dir.data().join(FILE_NAME)).unwrap()).contains(text)
 }
 
-fn stored_state(dir: &NodeDir) -> State {
+pub(super) fn stored_state(dir: &NodeDir) -> State {
     read_state(&dir.data().join(FILE_NAME)).unwrap()
 }
 

@@ -23,6 +23,7 @@ mod recovery;
 mod reshaping;
 mod secrecy;
 mod status;
+mod stored_images;
 mod testbed;
 mod upgrade;
 mod write_path;
@@ -66,6 +67,18 @@ fn configure_at(dir: &NodeDir, name: &str, node_keys: &str, [nvme, iscsi, api, p
         dir.data()
     );
     std::fs::write(dir.config(), text).unwrap();
+}
+
+/// Returns an address that survives a restart, and that no other test process uses. Each test has its own `host` numbers.
+fn fixed_address(host: usize, port: u16) -> String {
+    let [.., high, low] = std::process::id().to_be_bytes();
+    format!("127.{high}.{low}.{host}:{port}")
+}
+
+/// Adds `lines` to the table `[cluster]` of a member's configuration.
+fn add_cluster_keys(dir: &NodeDir, lines: &str) {
+    let config = std::fs::read_to_string(dir.config()).unwrap();
+    std::fs::write(dir.config(), config.replace("[cluster]\n", &format!("[cluster]\n{lines}\n"))).unwrap();
 }
 
 /// Returns the `ashlar serve` command of `dir` with further `arguments`.

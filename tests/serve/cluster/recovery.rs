@@ -16,13 +16,13 @@ fn wipe(dir: &NodeDir) {
 }
 
 /// Lists the disk of `dir` in its configuration, where a node without any control state finds it.
-fn list_disk(dir: &NodeDir) {
+pub(super) fn list_disk(dir: &NodeDir) {
     let config = fs::read_to_string(dir.config()).unwrap();
     fs::write(dir.config(), format!("{config}[[device]]\npath = {:?}\n", dir.path("disk"))).unwrap();
 }
 
 /// Starts a node with a join token of `admitting_node`, whose recovery may still wait for others.
-fn join_recovery(dir: &NodeDir, admitting_node: &Node) -> Node {
+pub(super) fn join_recovery(dir: &NodeDir, admitting_node: &Node) -> Node {
     dir.start_recovering(serve(dir, &["--join", &join_token(admitting_node)]))
 }
 
