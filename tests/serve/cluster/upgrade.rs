@@ -1,27 +1,40 @@
-//! A rolling upgrade under load, to the next cluster version of test builds. The same binary stands in for the
-//! previous release, limited by `max_version`.
+//! A rolling upgrade under load, from the binary that `ASHLAR_PREVIOUS` names to the binary under test, and on to the next
+//! cluster version of test builds. `scripts/test full upgrade` builds the commit in `tests/upgrade-from` for that.
+
+use std::path::Path;
 
 use ashlar_api::{CreateTargetRequest, codes};
-use ashlar_state::CLUSTER_VERSION;
 use ashlar_state::testing::NEXT_VERSION;
 
 use super::failover::{owner_of, run_eventually};
 use super::*;
+use crate::harness::binary;
 use crate::harness::node::expect_startup_error;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
 /// Configures a node whose addresses for hosts survive a restart, and returns the command that starts it.
 fn command(dir: &NodeDir, index: usize, is_previous: bool) -> Command {
-    let [.., high, low] = std::process::id().to_be_bytes();
-    let fixed = |port: u16| format!("127.{high}.{low}.{}:{port}", 100 + index);
+    let fixed = |port| fixed_address(100 + index, port);
     configure_at(dir, NAMES[index], "", &[fixed(14_420), fixed(13_260), "127.0.0.1:0".into(), fixed(17_071)]);
     if is_previous {
-        let limit = format!("[cluster]\nmax_version = {CLUSTER_VERSION}\n");
-        let config = std::fs::read_to_string(dir.config()).unwrap().replace("[cluster]\n", &limit);
-        std::fs::write(dir.config(), config).unwrap();
+        // A release lacks the next version anyway. With this limit, a test build can stand in for the previous binary.
+        add_cluster_keys(dir, &format!("max_version = {}", NEXT_VERSION - 1));
     }
-    dir.command()
+    dir.command_of(&binary_of(is_previous))
+}
+
+fn binary_of(is_previous: bool) -> String {
+    match is_previous {
+        true => std::env::var("ASHLAR_PREVIOUS").expect("ASHLAR_PREVIOUS names the binary to upgrade from"),
+        false => binary::path().to_owned(),
+    }
+}
+
+#[track_caller]
+fn assert_runs(node: &Node, is_previous: bool) {
+    let running = std::fs::read_link(format!("/proc/{}/exe", node.id())).unwrap();
+    assert_eq!(running, Path::new(&binary_of(is_previous)).canonicalize().unwrap());
 }
 
 #[test]
@@ -43,18 +56,25 @@ fn every_node_is_upgraded_in_turn_under_load() {
     let load = start_load(&nodes.iter().collect::<Vec<_>>(), "db", 1);
     let version = |node: &Node| node.client.status().unwrap().cluster_version;
     let new_feature = CreateTargetRequest { name: "next-version".into(), ..Default::default() };
+    let previous_version = version(&nodes[0]);
+    nodes.iter().for_each(|node| assert_runs(node, true));
 
-    let remedy = nodes[0].await_remedy(&codes::cluster::NODE_NOT_UPGRADED, 1);
+    let mut remedy = None;
     // Node a is downgraded again, which is possible until the last node has been upgraded.
     for (step, (index, is_previous)) in
         [(0, false), (0, true), (0, false), (1, false), (2, false)].into_iter().enumerate()
     {
-        assert!(nodes.iter().all(|node| version(node) == CLUSTER_VERSION));
-        let refused = nodes[0].client.create_target(&new_feature).unwrap_err().detail;
-        assert!(refused.cause.contains("does not support"), "{refused:?}");
+        assert!(nodes.iter().all(|node| version(node) == previous_version));
+        // Only an upgraded node knows the next version. Node a is one from step 3 on.
+        if step >= 3 {
+            let refused = nodes[0].client.create_target(&new_feature).unwrap_err().detail;
+            assert!(refused.cause.contains("does not support"), "{refused:?}");
+            remedy.get_or_insert_with(|| nodes[0].await_remedy(&codes::cluster::NODE_NOT_UPGRADED, 1));
+        }
         nodes.remove(index).stop();
         load.wait_for_hosts(20, TIMEOUT).unwrap();
         nodes.insert(index, dirs[index].start_with(command(&dirs[index], index, is_previous)));
+        assert_runs(&nodes[index], is_previous);
         wait_until_rebuilt(&nodes[index], &load);
         // Each release recovers the log that the other has written, and forwards to it.
         for (owner, through) in [(2, 0), (index, 2)] {
@@ -71,7 +91,7 @@ fn every_node_is_upgraded_in_turn_under_load() {
                 && owner_of(&nodes[0], "db") == owner_of(&nodes[2], "db")
         });
     }
-    remedy.follow(&nodes[0], &[]);
+    remedy.unwrap().follow(&nodes[0], &[]);
     for node in &nodes {
         node.wait_until("the cluster version has risen", || version(node) == NEXT_VERSION);
     }

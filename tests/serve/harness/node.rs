@@ -81,7 +81,12 @@ impl NodeDir {
 
     /// Returns the `ashlar serve` command for this directory, without running it.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(binary::path());
+        self.command_of(binary::path())
+    }
+
+    /// Returns the same command for another binary than the one under test.
+    pub fn command_of(&self, binary: &str) -> Command {
+        let mut command = Command::new(binary);
         command.arg("serve").arg("--config").arg(self.config());
         command
             .env_remove("ASHLAR_LOG")
