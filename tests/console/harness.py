@@ -77,9 +77,12 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def running_cluster(directory, nodes, *options):
+def running_cluster(directory, nodes, *options, settings=""):
+    """Starts a cluster. `settings` is appended to the configuration file of each node."""
     cluster = Cluster(directory)
     cluster.control("create", "--nodes", str(nodes), "--placement", "fixed", *options)
+    for file in directory.glob("*/ashlar.toml"):
+        file.write_text(file.read_text() + settings)
     try:
         cluster.control("start")
         cluster.await_health()
