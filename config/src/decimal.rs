@@ -61,7 +61,8 @@ pub(crate) fn exact(value: u64, unit: u64) -> Option<String> {
         return None;
     }
     let hundredths = hundredths / unit_wide;
-    let (whole, fraction) = (hundredths / 100, hundredths % 100);
+    let whole = hundredths / 100;
+    let fraction = hundredths % 100;
     if fraction == 0 {
         return Some(whole.to_string());
     }

@@ -49,7 +49,8 @@ impl Diagnostic {
         writeln!(f, "{:gutter$}--> {file}:{}:{}", "", self.line, self.column)?;
         writeln!(f, "{:gutter$} |", "")?;
         writeln!(f, "{} | {}", self.line, self.excerpt)?;
-        let (indent, width) = (self.indent, self.width);
+        let indent = self.indent;
+        let width = self.width;
         write!(f, "{:gutter$} | {:indent$}{:^<width$}", "", "", "")?;
         if let Some(help) = &self.help {
             write!(f, "\n{:gutter$} = help: {help}", "")?;

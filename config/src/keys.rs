@@ -15,7 +15,8 @@ use crate::nearest::nearest;
 /// The dotted path of every table and key, in the order of the documentation. The names of labels are user-defined.
 pub(crate) static PATHS: LazyLock<Vec<String>> = LazyLock::new(|| {
     let is_name = |name: &&str| name.chars().all(|c| c.is_ascii_lowercase() || matches!(c, '_' | '.'));
-    let (mut paths, mut table) = (Vec::new(), "");
+    let mut paths = Vec::new();
+    let mut table = "";
     // Keys without a default are commented out.
     for line in DEFAULTS.lines().map(|line| line.strip_prefix("# ").unwrap_or(line)) {
         let header = line.starts_with('[').then(|| line.trim_matches(['[', ']'])).filter(is_name);

@@ -46,7 +46,8 @@ fn check_size(text: &str) -> Result<(), String> {
     if text.len() <= TEXT_LEN_MAX {
         return Ok(());
     }
-    let (found, limit) = (Bytes::new(text.len() as u64), Bytes::new(TEXT_LEN_MAX as u64));
+    let found = Bytes::new(text.len() as u64);
+    let limit = Bytes::new(TEXT_LEN_MAX as u64);
     Err(format!("the file has {found}, but the maximum is {limit}; is it the right file?"))
 }
 

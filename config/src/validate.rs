@@ -110,7 +110,8 @@ fn check_limits(limits: &Limits, root: &DeTable<'_>, errors: &Errors<'_>) {
 }
 
 fn check_buffers(config: &Config, root: &DeTable<'_>, errors: &Errors<'_>) {
-    let (min_size, transfer) = (config.nvmeof.limits.buffers_min(), config.nvmeof.limits.max_transfer);
+    let min_size = config.nvmeof.limits.buffers_min();
+    let transfer = config.nvmeof.limits.max_transfer;
     if let Some(buffers) = config.memory.buffers.filter(|buffers| *buffers < min_size) {
         errors.add(
             first_set(root, &["memory.buffers", "nvmeof.limits.max_transfer"]),
@@ -159,7 +160,8 @@ fn check_nvme_ports(Config { nvmeof, .. }: &Config, root: &DeTable<'_>, errors: 
     const PORTS_MAX: usize = 63;
     let report =
         |key: &str, rule: &str| errors.add(first_set(root, &[key]), format!("`{key}` must {rule}"), None);
-    let (tcp, rdma) = (&nvmeof.listen, &nvmeof.rdma_listen);
+    let tcp = &nvmeof.listen;
+    let rdma = &nvmeof.rdma_listen;
     if tcp.len() > PORTS_MAX {
         report("nvmeof.listen", &format!("have {PORTS_MAX} addresses at most; it has {}", tcp.len()));
     } else if BTreeSet::from_iter(rdma).len() < rdma.len() {

@@ -168,8 +168,10 @@ pub(crate) struct Connect {
 impl Connect {
     pub(super) fn run(self, global: &Global) -> Result<(), CliError> {
         start_log("warn");
-        let (name, id) = (&self.local.volume, self.local.look_up(global)?);
-        let (record, _lock) = (self.local.record()?, self.local.lock()?);
+        let name = &self.local.volume;
+        let id = self.local.look_up(global)?;
+        let record = self.local.record()?;
+        let _lock = self.local.lock()?;
         self.local.forget(id);
         fs::write(&record, id.to_string()).map_err(|error| Error::io("write", &record, error))?;
         let host = self.host.host(&self.local.state_dir)?;
@@ -205,7 +207,9 @@ pub(crate) struct Disconnect {
 
 impl Disconnect {
     pub(super) fn run(self, global: &Global) -> Result<(), CliError> {
-        let (name, id, cluster) = (&self.local.volume, self.local.identify(global)?, global.cluster());
+        let name = &self.local.volume;
+        let id = self.local.identify(global)?;
+        let cluster = global.cluster();
         let host = LinuxHost::new(self.identity.id(&self.local.state_dir)?);
         // The holder of the lock may be waiting for this device.
         match self.force {

@@ -156,7 +156,8 @@ impl SecretPair {
     pub fn request_error(&self, error: ClientError) -> CliError {
         let may_have_changed = error.may_have_changed();
         let error = CliError::from(error);
-        let (chap, mutual) = (self.chap.generated(), self.mutual.generated());
+        let chap = self.chap.generated();
+        let mutual = self.mutual.generated();
         if !may_have_changed || chap.or(mutual).is_none() {
             return error;
         }
@@ -197,7 +198,8 @@ pub(crate) fn show_once(
     secrets: &SecretPair,
     keys: &NewKeys,
 ) -> Result<(), CliError> {
-    let (chap, mutual) = (secrets.chap.generated(), secrets.mutual.generated());
+    let chap = secrets.chap.generated();
+    let mutual = secrets.mutual.generated();
     let shown =
         HostWithSecrets { host, chap_secret: chap, mutual_chap_secret: mutual, nvme_keys: keys.fields() };
     warn_about(host);

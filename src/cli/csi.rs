@@ -66,13 +66,15 @@ pub(super) struct Csi {
 impl Csi {
     pub fn run(self, global: &Global) -> Result<(), CliError> {
         start_log("info");
-        let (cluster, segments) = (global.cluster().learning_addresses(), Map::from_iter(self.topology));
+        let cluster = global.cluster().learning_addresses();
+        let segments = Map::from_iter(self.topology);
         let kind = match self.host_keys {
             HostKeys::None => None,
             HostKeys::Dhchap => Some(KeyKind::Dhchap),
             HostKeys::Tls => Some(KeyKind::Tls),
         };
-        let (mut controller, mut node) = (None, None);
+        let mut controller = None;
+        let mut node = None;
         if self.mode != Mode::Node {
             let service = Controller::new(cluster.clone(), self.prefix, segments.clone());
             controller = Some(match kind.zip(self.key_seed_file) {
@@ -81,7 +83,8 @@ impl Csi {
             });
         }
         if self.mode != Mode::Controller {
-            let (name, seed) = (self.host.id(&self.state_dir)?, KeySeed::load(&self.state_dir)?);
+            let name = self.host.id(&self.state_dir)?;
+            let seed = KeySeed::load(&self.state_dir)?;
             let machine = Machine { id: seed.node_id(&name), seed, keys: self.host.keys(&self.state_dir) };
             let host = Arc::new(self.host.host_as(machine.id.host(), &self.state_dir));
             let settings = NodeSettings {

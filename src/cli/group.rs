@@ -346,7 +346,8 @@ fn replication(group: &GroupView) -> String {
     }
     let mut nodes = group.replica_nodes.clone();
     nodes.dedup();
-    let (nodes, domain) = (nodes.join(", "), &group.failure_domain);
+    let nodes = nodes.join(", ");
+    let domain = &group.failure_domain;
     format!("{} on {nodes}; at least {} for writes, spread by {domain}", group.replicas, group.min_replicas)
 }
 

@@ -227,7 +227,8 @@ impl Add {
     fn run(self, global: &Global) -> Result<(), CliError> {
         let mutual = self.secrets.wants_mutual();
         let secrets = self.secrets.resolve(self.secrets.wants_chap() || mutual, mutual, &self.keys)?;
-        let (client, mut keys) = (global.client(), self.keys.resolve(false)?);
+        let client = global.client();
+        let mut keys = self.keys.resolve(false)?;
         let host = client.create_host(&CreateHostRequest {
             name: self.name,
             nqn: self.nqn,
@@ -272,8 +273,10 @@ impl Rotate {
         if self.no_chap || self.no_dhchap || self.no_tls || self.finish {
             return self.remove(global);
         }
-        let (client, name) = (global.client(), &self.host);
-        let (mut chap, mut mutual) = (self.secrets.wants_chap(), self.secrets.wants_mutual());
+        let client = global.client();
+        let name = &self.host;
+        let mut chap = self.secrets.wants_chap();
+        let mut mutual = self.secrets.wants_mutual();
         if self.keys.wants_any() {
             let host = client.host(name)?;
             if host.controllers > 0 && self.keys.adds_a_kind_to(&host) {
@@ -289,7 +292,8 @@ impl Rotate {
         }
         let secrets = self.secrets.resolve(chap, mutual, &self.keys)?;
         let mut keys = self.keys.resolve(self.compromised)?;
-        let (mut host, mut done) = (None, Vec::new());
+        let mut host = None;
+        let mut done = Vec::new();
         if self.keys.wants_any() {
             host = Some(keys.submit(&client, name, || ())?);
             done.push(format!("{name} has new NVMe keys"));
@@ -315,7 +319,8 @@ impl Rotate {
     }
 
     fn remove(&self, global: &Global) -> Result<(), CliError> {
-        let (client, name) = (global.client(), &self.host);
+        let client = global.client();
+        let name = &self.host;
         let disable = |method: &str, request: fn(&Client, &str) -> Reply<()>| -> Result<_, CliError> {
             output::confirm(global.yes, &format!("{method} will be disabled for host {name}."))?;
             request(&client, name)?;

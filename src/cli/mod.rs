@@ -102,7 +102,8 @@ impl Global {
 
     /// Returns a client for drivers. It reads the credentials for each operation.
     fn cluster(&self) -> ashlar_attach::Cluster {
-        let (global, client) = (self.clone(), self.client());
+        let global = self.clone();
+        let client = self.client();
         ashlar_attach::Cluster::reloading(move || client.with_credentials(global.credentials()))
     }
 

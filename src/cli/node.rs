@@ -190,7 +190,8 @@ fn paths_table(list: &SolePathList) -> String {
 fn warn_of_paths(name: &str, global: &Global) -> Result<bool, CliError> {
     let list = global.client().sole_paths(name)?;
     let listed = list.paths.iter().take(PATHS_LISTED_MAX).map(|path| {
-        let (host, target) = (path.host.as_ref().unwrap_or(&path.initiator), &path.target);
+        let host = path.host.as_ref().unwrap_or(&path.initiator);
+        let target = &path.target;
         format!("host {host} reaches target {target} only through node {name}: {}", path.reason)
     });
     let more = list.paths.len().saturating_sub(PATHS_LISTED_MAX);
@@ -287,7 +288,9 @@ fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), C
 }
 
 fn maintenance(arguments: &Maintenance, global: &Global) -> Result<(), CliError> {
-    let (client, name, force) = (global.client(), &arguments.node, arguments.force);
+    let client = global.client();
+    let name = &arguments.node;
+    let force = arguments.force;
     if arguments.end {
         let node = client.end_maintenance(name)?;
         return output::show(global.output, &node, |node| format!("node {} is in service", node.name));

@@ -99,8 +99,8 @@ pub(crate) fn ensure_succeeded(view: &OperationView) -> Result<(), CliError> {
 /// Returns an error if a restore has skipped damaged data.
 pub(crate) fn ensure_complete(loss: Option<&RestoreLoss>) -> Result<(), CliError> {
     let Some(loss) = loss else { return Ok(()) };
-    let (size, volumes) =
-        (Bytes::new(loss.lost_bytes).rounded(), output::count(loss.volume_count.into(), "volume"));
+    let size = Bytes::new(loss.lost_bytes).rounded();
+    let volumes = output::count(loss.volume_count.into(), "volume");
     let summary = format!("the restore is incomplete: {size} of {volumes} were damaged, and read as zeros");
     Err(CliError::new(
         Exit::Partial,
@@ -112,7 +112,8 @@ pub(crate) fn ensure_complete(loss: Option<&RestoreLoss>) -> Result<(), CliError
 /// Formats the lost ranges of a restore as a further paragraph, or as nothing if there are none.
 pub(crate) fn loss_table(loss: Option<&RestoreLoss>) -> String {
     let Some(loss) = loss else { return String::new() };
-    let (mut rows, mut totals) = (Vec::new(), String::new());
+    let mut rows = Vec::new();
+    let mut totals = String::new();
     for it in &loss.volumes {
         let ranges = it.ranges.iter();
         rows.extend(ranges.clone().map(|range| {
@@ -137,8 +138,11 @@ pub(crate) fn follow(
     is_over: fn(OperationState) -> bool,
     global: &Global,
 ) -> Result<OperationView, CliError> {
-    let (client, id, started_at) = (global.client(), view.id, Instant::now());
-    let (mut display, mut healthy_at) = (ProgressDisplay::new(&view), started_at);
+    let client = global.client();
+    let id = view.id;
+    let started_at = Instant::now();
+    let mut display = ProgressDisplay::new(&view);
+    let mut healthy_at = started_at;
     while !is_over(view.state) {
         display.update(&view);
         if let Some(failure) = view.failure.as_ref().filter(|_| healthy_at.elapsed() > STALL_TIMEOUT) {
@@ -164,7 +168,8 @@ pub(crate) fn follow(
 
 /// Returns an operation's progress in whole percent, if known.
 fn percent(view: &OperationView) -> Option<u64> {
-    let (done, total) = (view.done_bytes?, view.total_bytes?);
+    let done = view.done_bytes?;
+    let total = view.total_bytes?;
     let percent = u128::from(done) * 100 / u128::from(total.max(1));
     Some(u64::try_from(percent).unwrap_or(100).min(100))
 }

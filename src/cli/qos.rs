@@ -72,7 +72,8 @@ pub(crate) fn summary(limits: &QosLimits) -> String {
         parts.push(if burst == max { format!("{max} IOPS") } else { format!("{max} IOPS (burst {burst})") });
     }
     if let Some((max, burst)) = limits.bandwidth() {
-        let (rate, burst_size) = (Bytes::new(max), Bytes::new(burst));
+        let rate = Bytes::new(max);
+        let burst_size = Bytes::new(burst);
         parts.push(if burst == max { format!("{rate}/s") } else { format!("{rate}/s (burst {burst_size})") });
     }
     super::output::or_dash(parts.join(", "))

@@ -54,7 +54,9 @@ impl ShareArgs {
         transport: Transport,
         state_dir: &Path,
     ) -> Result<Shares, Error> {
-        let (address, ports, lease) = (self.share_address, self.share_ports.clone(), self.share_lease);
+        let address = self.share_address;
+        let ports = self.share_ports.clone();
+        let lease = self.share_lease;
         let settings = Settings { directory: state_dir.join("shares"), transport, address, ports, lease };
         Shares::new(cluster, host, KeySeed::load(state_dir)?, settings)
     }
@@ -127,7 +129,8 @@ pub(super) fn run(command: ShareCommand, global: &Global) -> Result<(), CliError
             output::show(global.output, &json!({ "machine_id": id }), |_| id.clone())
         }
         ShareCommand::Allow { volume, machine_id, unconfined } => {
-            let (cluster, machine) = (global.cluster(), machine_id.parse::<NodeId>()?);
+            let cluster = global.cluster();
+            let machine = machine_id.parse::<NodeId>()?;
             // The machine looks for the name that its own token gives it.
             let host = match project_of(&cluster, &volume)?.filter(|_| !unconfined) {
                 Some(project) => format!("{project}.{}", machine.host().name()),
@@ -172,7 +175,8 @@ impl Mount {
         start_log("info");
         let mut signals = Signals::new([SIGTERM, SIGINT])
             .map_err(|error| Error::new(ErrorKind::Failed, "install the signal handlers", error))?;
-        let (cluster, state_dir) = (global.cluster().learning_addresses(), &self.state_dir);
+        let cluster = global.cluster().learning_addresses();
+        let state_dir = &self.state_dir;
         let machine = KeySeed::load(state_dir)?.node_id(&self.host.id(state_dir)?);
         let host = Arc::new(self.host.host_as(machine.host(), state_dir));
         let shares = self.share.shares(cluster.clone(), host.clone(), self.host.transport, state_dir)?;
@@ -227,8 +231,8 @@ impl Mount {
         machine: &NodeId,
         volume_id: Uuid,
     ) -> Result<bool, Error> {
-        let (name, share) =
-            (cluster.qualify(&host.id().name())?, cluster.call(|it| it.share_by_id(volume_id))?);
+        let name = cluster.qualify(&host.id().name())?;
+        let share = cluster.call(|it| it.share_by_id(volume_id))?;
         let is_member = share.is_some_and(|share| share.key_of(&name) == Some(machine.member_key()));
         let refuse = |error: Error| {
             let is_unconfined =

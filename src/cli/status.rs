@@ -87,7 +87,8 @@ fn percent(rebuild: &RebuildView) -> usize {
 
 /// Formats the progress of rebuilds as a bar with an estimate.
 fn progress(rebuild: &RebuildView) -> String {
-    let (percent, total) = (percent(rebuild), Bytes::new(rebuild.total_bytes).rounded());
+    let percent = percent(rebuild);
+    let total = Bytes::new(rebuild.total_bytes).rounded();
     let mut parts = vec![format!("[{:20}] {percent} % of {total}", "=".repeat(percent / 5))];
     parts.extend(rebuild.remaining_ms.map(|ms| format!("{} left", age(ms))));
     if rebuild.groups > 0 {
@@ -99,7 +100,8 @@ fn progress(rebuild: &RebuildView) -> String {
 }
 
 fn table(status: &StatusView) -> String {
-    let (node, counts) = (&status.node, &status.counts);
+    let node = &status.node;
+    let counts = &status.counts;
     let provisioned = Bytes::new(status.capacity.provisioned_bytes).rounded();
     let listen = |addresses: &[SocketAddr]| {
         or_dash(addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
@@ -191,7 +193,8 @@ fn class_rows(status: &StatusView) -> impl Iterator<Item = (&'static str, String
 
 /// Formats the space that hosts can still write.
 fn usable_free(status: &StatusView) -> String {
-    let (size, capacity) = (|bytes| Bytes::new(bytes).rounded(), &status.capacity);
+    let size = |bytes| Bytes::new(bytes).rounded();
+    let capacity = &status.capacity;
     let mut policy =
         format!("for new volumes with {}", count(capacity.default_replicas.max(1).into(), "replica"));
     policy.extend(class_rows(status).next().map(|_| format!(" on {}", capacity.default_class)));

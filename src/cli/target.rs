@@ -368,7 +368,8 @@ fn show_table(target: &TargetView) -> String {
         format!("{}: {host}, portal group {}, up {}", session.tsih, session.portal, age(session.age_ms))
     });
     let disks = target.vhost_devices.iter().map(|device| {
-        let (queues, up) = (output::count(device.queues.into(), "queue"), age(device.age_ms));
+        let queues = output::count(device.queues.into(), "queue");
+        let up = age(device.age_ms);
         format!("{}: {} on node {}, {queues}, up {up}", device.nsid, device.host, device.node)
     });
     let addresses = |addresses: &[SocketAddr]| addresses.iter().map(ToString::to_string).collect();

@@ -119,7 +119,8 @@ impl ReactorRate {
         let all = parts.iter().sum::<u64>().max(1) as f64;
         let [busy_percent, polling_percent, sleep_percent] =
             parts.map(|part| (part as f64 * 1000.0 / all).round() / 10.0);
-        let (number, connections) = (now.number, now.connections);
+        let number = now.number;
+        let connections = now.connections;
         Self { number, busy_percent, polling_percent, sleep_percent, connections }
     }
 }

@@ -294,8 +294,8 @@ impl Collector for Stalls {
             ConstCounter::new(stats.stalls.get())
                 .encode(metrics.encode_family(&[("reactor", name.as_str())])?)?;
         }
-        let (help, unit) =
-            ("Processor time of the longest step of a reactor since the start", Some(&Unit::Seconds));
+        let help = "Processor time of the longest step of a reactor since the start";
+        let unit = Some(&Unit::Seconds);
         let mut metrics =
             encoder.encode_descriptor("ashlar_reactor_longest_step", help, unit, MetricType::Gauge)?;
         for (name, stats) in &self.0 {

@@ -43,7 +43,8 @@ struct NodeSpace {
 
 impl NodeSpace {
     fn of(state: &State, live: &Live) -> Self {
-        let (placer, rebuilds) = (state.placer(), live.storage.rebuilds.values());
+        let placer = state.placer();
+        let rebuilds = live.storage.rebuilds.values();
         let free = |class| last_known_usable_bytes(state, live, class).unwrap_or(0);
         Self {
             loads: state.local_devices().map(|it| (it.class, placer.class_load(it.node, it.class))).collect(),
@@ -261,8 +262,8 @@ fn encode<V>(
 
 /// Encodes the dedup domain of each group that has one, by which queries sum the groups' figures.
 fn encode_domains(encoder: &mut DescriptorEncoder<'_>, groups: &[(String, GroupView)]) -> Result<(), Error> {
-    let (one, help) =
-        (ConstGauge::new(1_u64), "1 for each group of a dedup domain, as a member or as its store");
+    let one = ConstGauge::new(1_u64);
+    let help = "1 for each group of a dedup domain, as a member or as its store";
     let mut metrics =
         encoder.encode_descriptor("ashlar_group_dedup_domain", help, None, one.metric_type())?;
     for (id, group) in groups {

@@ -117,7 +117,8 @@ pub(super) fn start(log: &Log) -> io::Result<(Arc<Queue>, LevelHandle)> {
     // The default hook would block on a stalled reader, and a failed reactor would never end the process.
     let for_panics = Arc::clone(&queue);
     std::panic::set_hook(Box::new(move |panic| {
-        let (thread, backtrace) = (std::thread::current(), Backtrace::capture());
+        let thread = std::thread::current();
+        let backtrace = Backtrace::capture();
         let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
         if backtrace.status() == BacktraceStatus::Captured {
             text += &format!("stack backtrace:\n{backtrace}");
@@ -271,7 +272,8 @@ fn write_line(sink: &mut impl Write, mut line: &[u8]) -> io::Result<()> {
 
 /// Formats the notice directly: as an event it would join the end of the queue, or be filtered out.
 fn gap_notice(format: LogFormat, dropped: u64) -> String {
-    let (target, message) = (module_path!(), "log lines were dropped: standard error was stalled or closed");
+    let target = module_path!();
+    let message = "log lines were dropped: standard error was stalled or closed";
     let mut time = String::new();
     let _ = SystemTime.format_time(&mut Writer::new(&mut time));
     match format {

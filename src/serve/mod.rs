@@ -147,7 +147,8 @@ fn serve(
         if !config.is_loopback_only() {
             log_open_targets(&node.control.state());
         }
-        let (nvme, iscsi) = (&addresses.nvme, &addresses.iscsi);
+        let nvme = &addresses.nvme;
+        let iscsi = &addresses.iscsi;
         tracing::info!(node = %name, data = %data.display(), api = %api_address, ?nvme, ?iscsi, "ready");
         manager.ready("serving");
         let mut reloader = Reloader::new(config, options, &node, key_reader, level);

@@ -11,7 +11,8 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Returns the addresses of `peers`, each `HOST:PORT`. A thread keeps them up to date until the process ends, because
 /// a lookup can block.
 pub(super) fn resolve(peers: &[String]) -> std::io::Result<Seeds> {
-    let (seeds, peers) = (Seeds::default(), peers.to_vec());
+    let seeds = Seeds::default();
+    let peers = peers.to_vec();
     if peers.is_empty() {
         return Ok(seeds);
     }

@@ -127,7 +127,8 @@ impl ConnectionLimiter {
     /// [`ConnectionPermit::poll_evicted`].
     pub fn admit_rdma(&mut self, now: Instant) -> Option<ConnectionPermit> {
         self.evictable.retain(|(_, eviction)| eviction.strong_count() > 0);
-        let (held, allowance) = (self.evictable.len(), self.counts.total_max.div_ceil(4) as usize);
+        let held = self.evictable.len();
+        let allowance = self.counts.total_max.div_ceil(4) as usize;
         let is_full = held >= allowance || self.count() >= self.counts.total_max;
         // Evicted connections count until they have closed, so a hung reactor cannot collect them without bound.
         if held >= 2 * allowance

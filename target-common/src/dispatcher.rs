@@ -256,7 +256,8 @@ where
         };
         let Some(permit) = permit else {
             self.stats.add(&IoCounts { refused: 1, ..IoCounts::default() });
-            let (host, target) = (String::new(), String::new());
+            let host = String::new();
+            let target = String::new();
             self.report_rejection(&Rejection { host, target, peer, local, is_rdma, reason });
             return None;
         };

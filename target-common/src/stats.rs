@@ -186,7 +186,8 @@ impl VolumeStats {
 
     /// Visits a bounded number of the volumes that follow `after`, and returns their I/O since their last visit.
     pub fn take_completed(&self, after: Option<VolumeId>) -> CompletedSlice {
-        let (mut entries, mut slice) = (self.0.borrow_mut(), CompletedSlice::default());
+        let mut entries = self.0.borrow_mut();
+        let mut slice = CompletedSlice::default();
         let rest = entries.range_mut((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         for (count, (&id, entry)) in (1..=SLICE_VOLUMES).zip(rest) {
             let now = Completed::of(&entry.counter.get());

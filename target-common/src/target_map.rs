@@ -112,7 +112,8 @@ impl<T: Clone> TargetMap<T> {
 
     /// Adds or replaces a target.
     pub fn insert(&mut self, name: String, target: T) {
-        let (position, entry) = (self.position(&name), Arc::new((name, Arc::new(target))));
+        let position = self.position(&name);
+        let entry = Arc::new((name, Arc::new(target)));
         match position {
             Ok(at) => self.entries_mut()[at] = entry,
             Err(at) => self.entries_mut().insert(at, entry),
@@ -132,7 +133,8 @@ impl<T: Clone> TargetMap<T> {
 
     /// Returns the entries that this map and `earlier` do not share, ordered by name.
     pub fn changes_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = Change<'a, T>> {
-        let (mut old, mut new) = (earlier.0.as_slice(), self.0.as_slice());
+        let mut old = earlier.0.as_slice();
+        let mut new = self.0.as_slice();
         if Arc::ptr_eq(&self.0, &earlier.0) {
             (old, new) = (&[], &[]);
         }

@@ -176,8 +176,8 @@ impl Command {
 
 /// Returns the blocks of `bytes` bytes from `sector`, if they are whole blocks of `volume`.
 fn range_of(volume: &VolumeInfo, sector: u64, bytes: u64) -> Result<BlockRange, Status> {
-    let (shift, start) =
-        (volume.block_size.shift(), sector.checked_mul(SECTOR_BYTES).ok_or(Status::IoError)?);
+    let shift = volume.block_size.shift();
+    let start = sector.checked_mul(SECTOR_BYTES).ok_or(Status::IoError)?;
     let is_aligned = (start | bytes).trailing_zeros() >= u32::from(shift);
     let range = BlockRange::new(Lba(start >> shift), bytes >> shift);
     range.filter(|range| is_aligned && range.end().0 <= volume.blocks).ok_or(Status::IoError)

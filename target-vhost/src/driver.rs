@@ -141,7 +141,8 @@ impl Layout {
     pub fn start_messages(self, memory: &impl SharedMemory) -> Vec<(Request, Option<Attachment>)> {
         let mut messages = vec![(Request::SetMemoryTable(vec![self.region()]), Some(Attachment::Memory))];
         for queue in 0..self.queues {
-            let (index, base) = (u32::from(queue), memory.load(self.ring(queue).used_index()).expect(WITHIN));
+            let index = u32::from(queue);
+            let base = memory.load(self.ring(queue).used_index()).expect(WITHIN);
             messages.push((Request::SetRingSize(index, self.size().into()), None));
             messages.push((Request::SetRingBase(index, base.into()), None));
             messages.push((Request::SetRingAddresses(index, self.ring_from(USER_ADDRESS, queue)), None));
@@ -215,7 +216,8 @@ impl DriverQueue {
     /// Creates the driver of a queue in zeroed memory.
     #[must_use]
     pub fn new(layout: Layout, queue: u16) -> Self {
-        let (ring, is_pending) = (layout.ring(queue), vec![false; layout.depth.into()]);
+        let ring = layout.ring(queue);
+        let is_pending = vec![false; layout.depth.into()];
         Self { layout, queue, ring, next_available: 0, kicked_available: 0, next_used: 0, is_pending }
     }
 
@@ -254,7 +256,8 @@ impl DriverQueue {
         for (index, descriptor) in (0_u64..).zip(table) {
             descriptor.write_to(memory, control + index * DESCRIPTOR_BYTES);
         }
-        let (address, bytes) = (GUEST_ADDRESS + control, table.len() as u32 * DESCRIPTOR_BYTES as u32);
+        let address = GUEST_ADDRESS + control;
+        let bytes = table.len() as u32 * DESCRIPTOR_BYTES as u32;
         let head = Descriptor { address, bytes, is_indirect: true, ..Descriptor::default() };
         head.write_to(memory, self.ring.descriptors + u64::from(slot) * DESCRIPTOR_BYTES);
         memory
@@ -276,7 +279,8 @@ impl DriverQueue {
 
     /// Returns the slot and the status of the next completion. After `None`, the device interrupts for the next.
     pub fn reap(&mut self, memory: &impl SharedMemory) -> Option<(u16, u8)> {
-        let (size, event) = (self.layout.size(), self.ring.available_entry(self.layout.size()));
+        let size = self.layout.size();
+        let event = self.ring.available_entry(self.layout.size());
         let is_empty = || memory.load(self.ring.used_index()).expect(WITHIN) == self.next_used;
         if is_empty() {
             if memory.load(event) == Ok(self.next_used) {

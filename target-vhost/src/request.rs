@@ -94,7 +94,8 @@ impl Request {
         done_bytes: u64,
     ) -> Result<(), Status> {
         let Connection { env, volume, counter, .. } = connection;
-        let (started, mut is_first) = (env.now(), true);
+        let started = env.now();
+        let mut is_first = true;
         let outcome = loop {
             let durability = connection.durability.get();
             let operation = match command {

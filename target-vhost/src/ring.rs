@@ -199,7 +199,8 @@ impl Ring {
         })?;
         let used = UsedRing::open(memory, addresses.used, size, memory.load(addresses.available_index())?)?;
         queue.set_next_avail(used.end());
-        let (decided_at, unfinished) = (used.index(), used.unfinished());
+        let decided_at = used.index();
+        let unfinished = used.unfinished();
         let ring = Self { queue, used, addresses, kick_at: None, decided_at, unfinished };
         ring.expose_flags();
         Ok(ring)
@@ -238,7 +239,8 @@ impl Ring {
         if !takes_new {
             return Ok(None);
         }
-        let (view, base) = (memory.for_queue(), self.base());
+        let view = memory.for_queue();
+        let base = self.base();
         let mut next = self.queue.iter(&view)?.next();
         if next.is_none() && self.queue.event_idx_enabled() && self.kick_at != Some(base) {
             let has_more = self.queue.enable_notification(&view)?;

@@ -288,7 +288,8 @@ impl<E: Ipc, V: Volume> Shared<E, V> {
             match accepted {
                 Some(Ok(stream)) => {
                     let is_admitted = self.admit(&path, owner, stream).is_some();
-                    let (connections, refused) = (is_admitted.into(), (!is_admitted).into());
+                    let connections = is_admitted.into();
+                    let refused = (!is_admitted).into();
                     self.common.stats.add(&IoCounts { connections, refused, ..IoCounts::default() });
                     yield_now().await;
                 }

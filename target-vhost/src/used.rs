@@ -45,7 +45,8 @@ impl UsedRing {
     pub fn open(memory: &impl Words, address: u64, size: u16, available: u16) -> Result<Self, Fault> {
         let header = memory.load_word(address)?;
         let index = (header >> 16) as u16;
-        let (heads, positions) = (vec![0; size.into()], vec![None; size.into()]);
+        let heads = vec![0; size.into()];
+        let positions = vec![None; size.into()];
         let mut ring = Self { address, index, end: index, heads, positions, is_torn: false };
         let outstanding = available.wrapping_sub(index).min(size);
         if header & COMPLETING != 0 {

@@ -82,7 +82,9 @@ impl Header {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader(bytes);
-        let (code, flags, payload_bytes) = (reader.u32()?, reader.u32()?, reader.u32()? as usize);
+        let code = reader.u32()?;
+        let flags = reader.u32()?;
+        let payload_bytes = reader.u32()? as usize;
         let header = Self { code, needs_reply: flags & NEEDS_REPLY != 0, payload_bytes };
         (flags & VERSION_MASK == VERSION && payload_bytes <= PAYLOAD_BYTES_MAX).then_some(header)
     }

@@ -72,7 +72,8 @@ impl SpaceView {
     #[must_use]
     pub fn with_block_store(self, store: Self) -> Self {
         let total = self.plus(store);
-        let (referenced, stored) = (self.deduplicated_bytes, store.logical_bytes);
+        let referenced = self.deduplicated_bytes;
+        let stored = store.logical_bytes;
         // The store may have more than the volumes refer to: the blocks of snapshots, and dead ones.
         let excess = stored.zip(referenced).map(|(stored, referenced)| stored.saturating_sub(referenced));
         Self {

@@ -47,7 +47,8 @@ impl Credentials {
         if let (None, Ok((found, _)), Some(Ok((specified, trusted)))) = (token_file, &token, &specified_ca)
             && !matches!(&adjacent_ca, Some(Ok((_, own))) if trusted.iter().all(|ca| own.contains(ca)))
         {
-            let (found, specified) = (found.display(), specified.display());
+            let found = found.display();
+            let specified = specified.display();
             token = Err(format!("{found} was not sent, because {specified} is not the CA of its cluster"));
         }
         Self { token, ca: specified_ca.or(adjacent_ca) }

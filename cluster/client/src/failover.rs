@@ -102,7 +102,8 @@ impl Client {
         if self.bases.len() == 1 || self.pinned.is_some() {
             return attempt(self);
         }
-        let (count, first) = (self.bases.len(), self.current.load(Ordering::Relaxed));
+        let count = self.bases.len();
+        let first = self.current.load(Ordering::Relaxed);
         let mut candidates: Vec<_> = (0..count).map(|offset| (first + offset) % count).collect();
         let mut failure = None;
         for _ in 0..ATTEMPTS_MAX.min(count) {
@@ -129,10 +130,13 @@ impl Client {
     /// status. There must be a candidate.
     fn choose(&self, candidates: &[usize]) -> Reply<usize> {
         let (sender, results) = mpsc::channel();
-        let (mut started, mut failed) = (0, Vec::new());
+        let mut started = 0;
+        let mut failed = Vec::new();
         while failed.len() < candidates.len() {
             if let Some(&index) = candidates.get(started) {
-                let (node, sender, rank) = (self.node_at(index), sender.clone(), started);
+                let node = self.node_at(index);
+                let sender = sender.clone();
+                let rank = started;
                 thread::spawn(move || drop(sender.send((rank, node.probe()))));
                 started += 1;
             }
@@ -178,7 +182,8 @@ impl Client {
     /// Sends a request to one node, and waits for the response for as long as the node answers probes.
     fn watched_exchange(&self, method: Method, path: &str, body: Vec<u8>) -> Reply<Vec<u8>> {
         let (changes, (sender, reply)) = (method != Method::GET, mpsc::channel());
-        let (node, path) = (self.clone(), path.to_owned());
+        let node = self.clone();
+        let path = path.to_owned();
         thread::spawn(move || drop(sender.send(node.exchange(method, &path, body))));
         let mut silent_probes = 0;
         while silent_probes < if changes { SILENT_PROBES_MAX } else { 1 } {

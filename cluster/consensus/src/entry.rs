@@ -164,7 +164,8 @@ pub fn decode(r: &mut Reader<'_>, index: u64) -> Result<Entry> {
 
 /// Validates an encoded operation, and returns its entry.
 pub fn from_payload(index: u64, term: u64, payload: &[u8]) -> Result<Entry> {
-    let (mut entry, bytes) = (Entry { index, term, ..Entry::default() }, Bytes::copy_from_slice(payload));
+    let mut entry = Entry { index, term, ..Entry::default() };
+    let bytes = Bytes::copy_from_slice(payload);
     if Operation::decode(&bytes)?.changes_voters() {
         entry.entry_type = EntryType::EntryConfChange;
         entry.context = bytes;

@@ -155,7 +155,8 @@ impl Grantor {
         }
         self.watches.retain(|node, watch| members.get(*node).is_some_and(|m| m.incarnation == watch.number));
         for (node, member) in members.iter() {
-            let (number, suspect_at) = (member.incarnation, now.plus(LEASE_PERIOD));
+            let number = member.incarnation;
+            let suspect_at = now.plus(LEASE_PERIOD);
             self.watches.entry(node).or_insert(Watch { number, granted_until: Instant(0), suspect_at });
         }
     }

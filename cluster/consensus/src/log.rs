@@ -68,7 +68,8 @@ impl raft::Storage for Log {
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         let budget = max_size.into().unwrap_or(u64::MAX);
-        let (mut entries, mut total) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut total = 0;
         for index in low..high {
             let entry = self.get(index)?;
             total += size_bytes(entry);

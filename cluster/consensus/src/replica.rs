@@ -230,7 +230,8 @@ impl<M: StateMachine> Replica<M> {
     pub fn apply(&mut self, entries: &[Entry], planted: Planted) -> Applied<M::Output> {
         let mut applied =
             Applied { replies: Vec::new(), roles: Vec::new(), changed_members: false, undecodable: None };
-        let (mut batch, mut origins) = (Vec::new(), Vec::new());
+        let mut batch = Vec::new();
+        let mut origins = Vec::new();
         for entry in entries {
             assert_eq!(entry.index, self.index + 1, "entries are applied in order");
             let operation = Operation::of(entry);
@@ -361,7 +362,9 @@ impl<M: StateMachine> Replica<M> {
         let header = || -> codec::Result<_> {
             let mut r = Reader::new(codec::unseal(bytes)?);
             require(r.array()? == MAGIC, "unknown format")?;
-            let (cluster, index, term) = (r.cluster()?, r.number()?, r.number()?);
+            let cluster = r.cluster()?;
+            let index = r.number()?;
+            let term = r.number()?;
             require(index > 0 && term > 0, "index or term 0")?;
             let members = Membership::decode(&mut r)?;
             let sessions = decode_sessions(&mut r, &members)?;
@@ -379,7 +382,9 @@ impl<M: StateMachine> Replica<M> {
 fn decode_sessions(r: &mut Reader<'_>, members: &Membership) -> codec::Result<BTreeMap<NodeId, Session>> {
     let mut sessions = BTreeMap::new();
     for _ in 0..r.length(MEMBERS_MAX)? {
-        let (node, boot, floor) = (r.node()?, r.number()?, r.number()?);
+        let node = r.node()?;
+        let boot = r.number()?;
+        let floor = r.number()?;
         require(members.get(node).is_some(), "a session of an unknown node")?;
         let applied: BTreeSet<u64> =
             (0..r.length(PENDING_MAX)?).map(|_| r.number()).collect::<Result<_, _>>()?;

@@ -112,7 +112,9 @@ impl Proposals {
 
     /// Returns the operations to send to the leader of `term`, among the proposals from `first` on.
     pub fn take_due(&mut self, now: Instant, term: u64, first: ProposalId) -> Vec<Operation> {
-        let (node, boot, floor) = (self.node, self.boot, self.floor());
+        let node = self.node;
+        let boot = self.boot;
+        let floor = self.floor();
         let due =
             self.pending.range_mut(first.0..).filter(|(_, proposal)| is_due(proposal.attempt, now, term));
         due.map(|(&sequence, proposal)| {

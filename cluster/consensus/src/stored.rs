@@ -204,7 +204,9 @@ impl Loader {
                         Some(Identity { cluster: r.cluster()?, node: r.node()?, boot: r.number()? });
                 }
                 HARD_STATE => {
-                    let (term, vote, commit) = (r.number()?, r.number()?, r.number()?);
+                    let term = r.number()?;
+                    let vote = r.number()?;
+                    let commit = r.number()?;
                     self.hard_state = Some(HardState { term, vote, commit, ..HardState::default() });
                 }
                 SNAPSHOT => self.snapshot_index = Some(r.number()?),

@@ -188,7 +188,8 @@ pub fn history_view(query: LoadQuery, gateways: &[GatewayLoad]) -> LoadHistoryVi
     let mut points = Vec::new();
     for (index, interval) in query.intervals().enumerate() {
         let start_ms = u64::from(interval) * interval_ms;
-        let (mut sum, mut is_partial) = (None::<Load>, false);
+        let mut sum = None::<Load>;
+        let mut is_partial = false;
         for (gateway, gaps) in gateways.iter().zip(&mut gaps) {
             if let Some(Some(load)) = gateway.series.get(index) {
                 sum.get_or_insert_default().add(load, 1.0);

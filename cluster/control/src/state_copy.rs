@@ -80,7 +80,8 @@ impl Journal {
 /// Returns the first payload of a copy of `state`. Takes linear time.
 #[must_use]
 pub fn snapshot(state: &State, cursor: u64) -> Payload {
-    let (position, encoded) = (state.position(), state.without_plain_secrets().encode());
+    let position = state.position();
+    let encoded = state.without_plain_secrets().encode();
     let mut bytes = encode_position(&position);
     bytes.resize(POSITION_BYTES + zstd_safe::compress_bound(encoded.len()), 0);
     let length = zstd_safe::compress(&mut bytes[POSITION_BYTES..], &encoded, COMPRESSION_LEVEL);
@@ -150,7 +151,8 @@ fn split(mut bytes: &[u8]) -> Option<(Position, &[u8])> {
     let cluster = Uuid::from_bytes(take(&mut bytes)?);
     let secret = ClusterSecret(Uuid::from_bytes(take(&mut bytes)?));
     let history = Uuid::from_bytes(take(&mut bytes)?);
-    let (revision, applied) = (take_u64(&mut bytes)?, take_u64(&mut bytes)?);
+    let revision = take_u64(&mut bytes)?;
+    let applied = take_u64(&mut bytes)?;
     Some((Position { cluster, secret, history, revision, applied }, bytes))
 }
 

@@ -84,7 +84,8 @@ fn run(program: &str, arguments: &[String], timeout: Duration) -> io::Result<Zer
 
 /// Does not wait for the end of the output, because the command may leave an agent behind that holds the pipe.
 fn collect(child: &mut Child, timeout: Duration) -> io::Result<Zeroizing<Vec<u8>>> {
-    let (mut pipe, mut text) = (child.stdout.take().expect("the output is piped"), new_buffer());
+    let mut pipe = child.stdout.take().expect("the output is piped");
+    let mut text = new_buffer();
     rustix::io::ioctl_fionbio(&pipe, true)?;
     let deadline = Instant::now() + timeout;
     loop {
@@ -122,7 +123,8 @@ impl KeyReader {
         if let Some(reloads) = &self.reloads {
             let _ = reloads.send(security.clone());
         } else if *security != Security::default() {
-            let (keys, mut security) = (self.keys.clone(), security.clone());
+            let keys = self.keys.clone();
+            let mut security = security.clone();
             let (sender, reloads) = mpsc::channel();
             let mut pause = refresh(&security, &keys);
             std::thread::Builder::new().name("master-keys".to_owned()).spawn(move || {

@@ -211,8 +211,8 @@ impl<E: Env, M: Machine> Gate<E, M> {
 
     /// Returns the chain for a node that this one has admitted.
     fn endorse(&self, node: NodeId, key: &PublicKey) -> Endorsements {
-        let (admitting_node, signature) =
-            (self.driver.with_node(|own| own.id()), self.identity.endorse(peer_id(node), key));
+        let admitting_node = self.driver.with_node(|own| own.id());
+        let signature = self.identity.endorse(peer_id(node), key);
         self.evidence.endorsements.extended(Endorsement { admitting_node, node, key: key.0, signature })
     }
 

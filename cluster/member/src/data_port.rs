@@ -20,7 +20,8 @@ pub struct DataPort<E: Env> {
 
 impl<E: Env> Clone for DataPort<E> {
     fn clone(&self) -> Self {
-        let (identity, transport) = (self.identity.clone(), self.transport.clone());
+        let identity = self.identity.clone();
+        let transport = self.transport.clone();
         Self { identity, transport, removals: self.removals.clone(), handler: Rc::clone(&self.handler) }
     }
 }

@@ -180,7 +180,8 @@ impl<E: Env, M: Machine> Driver<E, M> {
 
     pub async fn changed(&self) -> Changed {
         self.wait_for(|| {
-            let (applied_index, last) = (self.with_node(Node::status).applied_index, self.unreported.get());
+            let applied_index = self.with_node(Node::status).applied_index;
+            let last = self.unreported.get();
             (applied_index != last.applied_index).then(|| {
                 self.unreported.set(Changed { applied_index, restored: false });
                 Changed { applied_index, ..last }

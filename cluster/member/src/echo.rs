@@ -38,7 +38,9 @@ impl EchoRounds {
     /// Runs a round, which has one of `echoes` for each voter. Returns true as soon as a majority of them has succeeded.
     pub async fn run(&self, echoes: Vec<impl Future<Output = bool>>) -> bool {
         self.started.update(|round| round + 1);
-        let (voters, answers, answered) = (echoes.len(), Cell::new(0), WaitList::default());
+        let voters = echoes.len();
+        let answers = Cell::new(0);
+        let answered = WaitList::default();
         let has_majority = || 2 * answers.get() > voters;
         let all = join(echoes.into_iter().map(async |echo| {
             if echo.await {

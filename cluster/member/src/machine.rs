@@ -127,15 +127,16 @@ pub struct Authority {
 
 impl Authority {
     pub(crate) fn of(ca: &ClusterCa) -> Self {
-        let (key, certificate) = (Some(*ca.key().secret_bytes()), ca.certificate().0.clone());
+        let key = Some(*ca.key().secret_bytes());
+        let certificate = ca.certificate().0.clone();
         Self { cluster: ClusterId(ca.cluster().0), key, certificate }
     }
 
     /// Returns `None` if the key is missing, or if the parts do not belong together.
     #[must_use]
     pub fn into_ca(self) -> Option<ClusterCa> {
-        let (cluster, key) =
-            (ashlar_peer::ClusterId(self.cluster.0), PrivateKey::from_secret_bytes(self.key?));
+        let cluster = ashlar_peer::ClusterId(self.cluster.0);
+        let key = PrivateKey::from_secret_bytes(self.key?);
         ClusterCa::restore(cluster, key, Certificate(self.certificate)).ok()
     }
 }
@@ -228,7 +229,8 @@ impl<M: Machine> StateMachine for Replicated<M> {
             return Err("the token is not valid".to_owned());
         }
         let Admission { token, key, time_ms, application } = admission;
-        let (address, details) = (Some(application.address), application.details);
+        let address = Some(application.address);
+        let details = application.details;
         self.0.add_node(&token, &NewNode { id, key, address, details, time_ms })
     }
 

@@ -70,7 +70,8 @@ impl<E: Env, M: Machine> Member<E, M> {
         // The caller may use clones of one configuration for several members.
         let transport = ashlar_peer::Config { routes: Routes::default(), ..config.transport };
         let port = Rc::new(DataPort::new(identity, transport));
-        let (contacts, evidence) = (local.contacts.clone(), local.evidence.clone());
+        let contacts = local.contacts.clone();
+        let evidence = local.evidence.clone();
         let rotator = Rc::new(Rotator::new(&driver, port.identity(), local));
         let gate = Gate::new(&driver, &port, config.certificate_lifetime, evidence);
         let peers =

@@ -186,7 +186,8 @@ impl<E: Env, M: Machine> Peers<E, M> {
             unprobed: RefCell::default(),
             echo_rounds: EchoRounds::default(),
         });
-        let (task, hand_over) = (Rc::clone(&this), port.hand_over());
+        let task = Rc::clone(&this);
+        let hand_over = port.hand_over();
         env.spawn(async move {
             let frames = or(task.receive_frames(), task.send_frames());
             let upkeep = or(
@@ -281,7 +282,9 @@ impl<E: Env, M: Machine> Peers<E, M> {
 
     /// Returns the seeds at which no node is known to be.
     fn unclaimed_seeds(&self) -> Vec<SocketAddr> {
-        let (peers, now, mut seeds) = (self.peers.borrow(), self.driver.env().now(), self.seeds.get());
+        let peers = self.peers.borrow();
+        let now = self.driver.env().now();
+        let mut seeds = self.seeds.get();
         let is_claimed =
             |seed| peers.values().any(|it| it.live_process(now).is_some_and(|it| it.address == seed));
         seeds.retain(|seed| *seed != self.address() && !is_claimed(*seed));
@@ -529,7 +532,8 @@ impl<E: Env, M: Machine> Peers<E, M> {
     }
 
     async fn probe(&self, node: NodeId) {
-        let (args, deadline) = (self.process.encode(), self.driver.env().now().plus(SEND_TIMEOUT));
+        let args = self.process.encode();
+        let deadline = self.driver.env().now().plus(SEND_TIMEOUT);
         self.update_addresses(node);
         let call = self.with_peer(node, |peer| {
             // A request during a fault must not wait for a handshake, whose large packets may not pass.
@@ -565,7 +569,8 @@ impl<E: Env, M: Machine> Peers<E, M> {
 
     /// Returns a member whose process, as this node knows it, is not at its recorded address.
     fn moved_member(&self) -> Option<(NodeId, SocketAddr)> {
-        let (peers, now) = (self.peers.borrow(), self.driver.env().now());
+        let peers = self.peers.borrow();
+        let now = self.driver.env().now();
         let live = peers.iter().filter_map(|(node, peer)| Some((*node, peer.live_process(now)?.address)));
         self.driver.with_node(|own| {
             [(self.id, self.address())].into_iter().chain(live).find(|(node, address)| {

@@ -79,7 +79,8 @@ impl Application {
     }
 
     fn read(r: &mut Reader<'_>) -> Result<Self> {
-        let (address, profile) = (read_address(r)?, Profile::decode(r)?);
+        let address = read_address(r)?;
+        let profile = Profile::decode(r)?;
         Ok(Self { address, profile, details: r.bytes(DETAILS_BYTES_MAX)?.to_vec() })
     }
 }

@@ -132,7 +132,9 @@ pub(crate) async fn prepare<E: Env, M: Machine>(
     let credentials = local.credentials.clone().expect("the node has created or joined a cluster");
     let identity = Identity::new(credentials, PrivateKey::from_secret_bytes(local.key)).map_err(corrupt)?;
     // Decoding the snapshot and replaying the log take time in proportion to the state.
-    let (records, consensus, now) = (setup.store.records, config.consensus.clone(), env.now());
+    let records = setup.store.records;
+    let consensus = config.consensus.clone();
+    let now = env.now();
     let load = executor::compute(executor, move || {
         let stored = Stored::load(&records)?;
         drop(records);
@@ -184,7 +186,8 @@ impl<E: Env> Setup<'_, E> {
             }
             (Start::Join(token), Some(local)) if cluster != Some(token.cluster()) => {
                 let machine = read_machine::<M>(&self.store)?.map(|(_, machine)| machine);
-                let (quorum, details) = (ClusterId(token.cluster().0), &self.config.details);
+                let quorum = ClusterId(token.cluster().0);
+                let details = &self.config.details;
                 match machine
                     .map_or_else(|| Succession::Join(details.clone()), |it| it.succession(quorum, details))
                 {
@@ -228,15 +231,20 @@ impl<E: Env> Setup<'_, E> {
         start: Start<M>,
         key: &PrivateKey,
     ) -> Result<Local, StartError> {
-        let (env, config, address) = (self.env, self.config, self.address);
+        let env = self.env;
+        let config = self.config;
+        let address = self.address;
         let cluster = ClusterId(u128::from(env.random_u64()) << 64 | u128::from(env.random_u64()));
         let ca = ClusterCa::create(ashlar_peer::ClusterId(cluster.0), PrivateKey::generate(env));
         let expires_at_ms = certificate_expiry_ms(env.wall_ms(), config.certificate_lifetime);
         let found = |machine: &mut Replicated<M>, id| {
-            let (key, details, time_ms) = (key.public_key().0, config.details.clone(), env.wall_ms());
+            let key = key.public_key().0;
+            let details = config.details.clone();
+            let time_ms = env.wall_ms();
             machine.0.bootstrap(Authority::of(&ca), &NewNode { id, key, address, details, time_ms });
         };
-        let (store, domain) = (&mut self.store, &config.profile.domain);
+        let store = &mut self.store;
+        let domain = &config.profile.domain;
         let node = match start {
             Start::Create(machine) | Start::Recover(machine) => {
                 bootstrap(store, cluster, domain, Replicated(machine), found)?

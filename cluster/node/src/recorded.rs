@@ -37,7 +37,9 @@ pub(crate) async fn await_recorded(
     (nodes, needed): (Vec<NodeId>, usize),
     ask: impl AsyncFn(NodeId) -> Option<bool>,
 ) -> Result<(), String> {
-    let (count, has_answer, changed) = (Cell::new(0), Cell::new(false), WaitList::default());
+    let count = Cell::new(0);
+    let has_answer = Cell::new(false);
+    let changed = WaitList::default();
     let ask = async |node| {
         let answer = ask(node).await;
         has_answer.set(has_answer.get() || answer.is_some());

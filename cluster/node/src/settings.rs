@@ -105,7 +105,8 @@ impl TargetLimits {
     /// Returns the limits that `config` asks for.
     #[must_use]
     pub fn of(config: &Config) -> Self {
-        let (nvmeof, iscsi) = (&config.nvmeof.limits, &config.iscsi.limits);
+        let nvmeof = &config.nvmeof.limits;
+        let iscsi = &config.iscsi.limits;
         Self {
             nvmeof: ashlar_nvmeof::limits::Limits {
                 max_transfer_bytes: u32::try_from(nvmeof.max_transfer.get()).unwrap_or(u32::MAX),

@@ -111,7 +111,8 @@ impl Devices {
 
     /// Checks that `node` matches the selector of `filter`, and has an active device of its class.
     pub(crate) fn check_suits(&self, node: &Node, filter: DeviceFilter<'_>) -> Result<(), Reason> {
-        let (name, class) = (&node.name, filter.class);
+        let name = &node.name;
+        let class = filter.class;
         if let Some(selector) = filter.nodes.filter(|selector| !selector.matches(&node.profile.labels)) {
             let cause = format!("node {name} does not match the node selector {selector}");
             return Err(Reason::new(ApiErrorKind::Conflict, cause)
@@ -184,7 +185,8 @@ impl Devices {
         if devices >= code.shards().into() {
             return Ok(());
         }
-        let (needed, name) = (code.shards(), membership.node_name(node));
+        let needed = code.shards();
+        let name = membership.node_name(node);
         let cause = format!(
             "the erasure code {code} needs {needed} nodes, or {needed} active devices on one node, but node {name} has \
              {devices}"

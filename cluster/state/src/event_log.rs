@@ -119,7 +119,8 @@ impl EventLog {
 
     /// Appends `entry`, and evicts one of its class if that is full.
     pub(crate) fn append(&mut self, entry: LogEntry) {
-        let (id, now_ms) = (self.last_id().saturating_add(1), entry.time_ms);
+        let id = self.last_id().saturating_add(1);
+        let now_ms = entry.time_ms;
         if let Some(time_ms) = now_ms {
             self.timestamp(time_ms);
         }

@@ -279,7 +279,8 @@ impl History {
     /// Returns true if this history has listed the group as `description` has it. If the state now lacks that group, it
     /// was deleted.
     pub(crate) fn has_seen(&self, description: &DescribedGroup) -> bool {
-        let (history, revision) = (description.history, description.group.revision);
+        let history = description.history;
+        let revision = description.group.revision;
         let is_included = !(self.has_overruled_devices && history == self.id)
             && self.includes(&Position { history, revision, ..self.position(0) });
         is_included || self.listed_groups.contains_key(&description.id())

@@ -135,7 +135,8 @@ impl MasterKeys {
         {
             return Err(Reason::new(ApiErrorKind::Invalid, "the report is too large"));
         }
-        let (node, report) = (local, Some(keys).filter(|keys| **keys != NodeKeys::default()));
+        let node = local;
+        let report = Some(keys).filter(|keys| **keys != NodeKeys::default());
         let differs = self.keys_of(node) != report;
         if differs {
             self.nodes.set(node, keys.clone(), report.is_some());

@@ -124,7 +124,9 @@ impl Operations {
     pub(crate) fn start(&mut self, kind: OperationKind, nodes: BTreeSet<NodeId>, time_ms: u64) -> u64 {
         assert!(!nodes.is_empty(), "an operation without nodes would never end");
         self.last_operation += 1;
-        let (id, pending, report) = (self.last_operation, nodes.clone(), OperationReport::default());
+        let id = self.last_operation;
+        let pending = nodes.clone();
+        let report = OperationReport::default();
         let operation =
             Operation { id, kind, nodes, pending, epoch: 1, report, started_ms: time_ms, ended_ms: None };
         self.index(&operation, true);
@@ -292,7 +294,9 @@ impl Operations {
         for (id, operation) in &self.operations {
             ensure(*id == operation.id, || format!("operation {id} is stored under another number"))?;
             ensure((1..=self.last_operation).contains(id), || format!("operation {id} was never started"))?;
-            let (nodes, pending, is_running) = (&operation.nodes, &operation.pending, operation.is_running());
+            let nodes = &operation.nodes;
+            let pending = &operation.pending;
+            let is_running = operation.is_running();
             ensure(
                 !nodes.is_empty() && pending.is_subset(nodes) && pending.is_empty() != is_running,
                 || format!("operation {id} waits for the wrong nodes"),

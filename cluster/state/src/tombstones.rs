@@ -121,7 +121,8 @@ impl Tombstones {
         group: GroupId,
         volumes: impl IntoIterator<Item = VolumeId>,
     ) -> Vec<Tombstone> {
-        let (first, last) = (VolumeId(Uuid::nil()), VolumeId(Uuid::max()));
+        let first = VolumeId(Uuid::nil());
+        let last = VolumeId(Uuid::max());
         let ranges = [
             (Tombstone::Snapshot { group, snapshot: 0 }, Tombstone::Snapshot { group, snapshot: u64::MAX }),
             (Tombstone::UnlistedSnapshots { group }, Tombstone::UnlistedSnapshots { group }),

@@ -165,7 +165,8 @@ impl<E: Env> Connection<E> {
         let Some(client) = self.client() else { return Box::pin(ready(Err(GONE.into()))) };
         let deadline = self.env.now().plus(timeout);
         let call = client.call(Outgoing { service, args, payload, deadline }, ReplySpace::UpTo(0));
-        let (outages, before) = (Rc::clone(&self.outages), self.outages.0.get());
+        let outages = Rc::clone(&self.outages);
+        let before = self.outages.0.get();
         Box::pin(async move {
             let reply = with_deadline(outages.1.wait_until(|| outages.0.get() != before), call).await;
             let error = reply.and_then(|reply| Option::<CopyError>::decode(&reply.ok()?.args)).ok_or(GONE)?;
@@ -260,7 +261,8 @@ impl<E: Env> Transport for Connection<E> {
                 self.send_reads();
             }
             IoOperation::Append(epoch, data) => {
-                let (padding, completion) = (padding_bytes(&data), Completion::Io(completion, None));
+                let padding = padding_bytes(&data);
+                let completion = Completion::Io(completion, None);
                 let header = Header::Append { id, place, offset, epoch, padding_bytes: padding as u16 };
                 let Some((first, others)) = data.split_first().filter(|_| padding > 0) else {
                     return self.call(header, &data, ReplySpace::UpTo(0), completion);

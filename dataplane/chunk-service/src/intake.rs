@@ -66,7 +66,8 @@ pub async fn serve<E: Env, D: Disk>(
     let buffers = Buffers(env.pool(PoolPlan::for_bytes(BUFFER_POOL_BYTES)));
     let mut next = pin!(endpoint.receive(CHUNKS));
     let gathers = &Cell::new(0);
-    let (mut in_flight, mut in_flight_bytes) = (Slots::new(IN_FLIGHT_MAX), 0);
+    let mut in_flight = Slots::new(IN_FLIGHT_MAX);
+    let mut in_flight_bytes = 0;
     poll_fn(|cx| {
         while let Poll::Ready(Some((_, bytes))) = in_flight.poll_next(cx) {
             in_flight_bytes -= bytes;
@@ -80,7 +81,8 @@ pub async fn serve<E: Env, D: Disk>(
             received.fetch_add(1, Ordering::Relaxed);
             let bytes =
                 call.message.payload.iter().map(|buf| buf.len()).sum::<usize>() + call.reply_bytes_max();
-            let (job, buffers) = (buffers.decode(&mut call, gathers.get() < GATHERS_MAX), &buffers);
+            let job = buffers.decode(&mut call, gathers.get() < GATHERS_MAX);
+            let buffers = &buffers;
             let bytes = bytes + if matches!(job, Job::Gather(_)) { GATHER_BYTES } else { 0 };
             let answered = async move {
                 match job {
@@ -169,7 +171,8 @@ struct Buffers(BufPool);
 impl Buffers {
     /// Takes the payload of `call`, and returns its job.
     fn decode(&self, call: &mut Call, may_gather: bool) -> Job {
-        let (payload, reply_bytes) = (std::mem::take(&mut call.message.payload), call.reply_bytes_max());
+        let payload = std::mem::take(&mut call.message.payload);
+        let reply_bytes = call.reply_bytes_max();
         match Header::decode(&call.message.args) {
             Some(Header::Append { id, place, offset, epoch, padding_bytes }) => {
                 let data = match padding_bytes {

@@ -19,7 +19,8 @@ const IN_FLIGHT_MAX: usize = 4096;
 
 /// Executes the pulls that `endpoint` receives. The endpoint must offer the [`services`](crate::services). Never completes.
 pub async fn serve_pulls<E: Env, D: Disk>(endpoint: &Endpoint<E>, puller: &Puller<E, D>) {
-    let (mut next, mut in_flight) = (pin!(endpoint.receive(PULLS)), Slots::new(IN_FLIGHT_MAX));
+    let mut next = pin!(endpoint.receive(PULLS));
+    let mut in_flight = Slots::new(IN_FLIGHT_MAX);
     poll_fn(|cx| {
         while let Poll::Ready(Some(_)) = in_flight.poll_next(cx) {}
         if !in_flight.is_full()

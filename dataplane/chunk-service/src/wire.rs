@@ -443,9 +443,11 @@ pub(crate) fn decode_gather(payload: &Buf) -> Option<GatherRequest> {
     } = Wire::take(input)?;
     let ranges =
         (0..range_count).map(|_| Some(u32::take(input)?..u32::take(input)?)).collect::<Option<_>>()?;
-    let (head_at, head_bytes) = (payload.len() - input.len(), usize::from(head_bytes));
+    let head_at = payload.len() - input.len();
+    let head_bytes = usize::from(head_bytes);
     let tail_bytes = input.len().checked_sub(head_bytes)?;
-    let (head, tail) = (payload.slice(head_at, head_bytes), payload.slice(head_at + head_bytes, tail_bytes));
+    let head = payload.slice(head_at, head_bytes);
+    let tail = payload.slice(head_at + head_bytes, tail_bytes);
     let gather = Gather { length, head, ranges_at, ranges, tail, seed, checksum };
     gather.tail_at().map(|_| GatherRequest { target, epoch, offset, source, gather })
 }
@@ -499,7 +501,8 @@ fn decode_page(
     if last.is_some_and(|last| last.lane != lane || Some(last) <= after) {
         return None;
     }
-    let (mut chunks, mut previous) = (Vec::new(), after);
+    let mut chunks = Vec::new();
+    let mut previous = after;
     while !payload.is_empty() {
         let state = ChunkState::take(&mut payload)?;
         let id = state.stat.id;

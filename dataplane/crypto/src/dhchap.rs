@@ -26,7 +26,8 @@ pub struct Challenge {
 impl Challenge {
     /// Creates a challenge. `fill_random` must be cryptographically secure.
     pub fn generate(hash: Hash, fill_random: &mut dyn FnMut(&mut [u8])) -> Self {
-        let (mut sequence, mut value) = ([0; 4], vec![0; hash.digest_bytes()]);
+        let mut sequence = [0; 4];
+        let mut value = vec![0; hash.digest_bytes()];
         fill_random(&mut sequence);
         fill_random(&mut value);
         Self { sequence: u32::from_le_bytes(sequence).max(1), value }

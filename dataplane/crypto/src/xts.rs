@@ -71,7 +71,8 @@ impl Xts {
     /// # Errors
     /// [`XtsError`].
     pub fn new(key: &XtsKey) -> Result<Self, XtsError> {
-        let (mut encryptor, mut decryptor) = (CipherCtx::new()?, CipherCtx::new()?);
+        let mut encryptor = CipherCtx::new()?;
+        let mut decryptor = CipherCtx::new()?;
         encryptor.encrypt_init(Some(Cipher::aes_256_xts()), Some(&key.0[..]), None)?;
         decryptor.decrypt_init(Some(Cipher::aes_256_xts()), Some(&key.0[..]), None)?;
         Ok(Self { encryptor, decryptor })
@@ -106,10 +107,11 @@ impl Xts {
         assert!(output.len().is_multiple_of(BLOCK_BYTES), "the data ends within a block");
         let mut done = 0;
         while done < output.len() {
-            let (unit, start) = ((offset + done) / UNIT_BYTES, (offset + done) % UNIT_BYTES);
+            let unit = (offset + done) / UNIT_BYTES;
+            let start = (offset + done) % UNIT_BYTES;
             let len = (UNIT_BYTES - start).min(output.len() - done);
-            let (input, output) =
-                (input.map(|input| &input[done..done + len]), &mut output[done..done + len]);
+            let input = input.map(|input| &input[done..done + len]);
+            let output = &mut output[done..done + len];
             let context = self.start_unit(direction, region + unit as u128);
             let processed = match (start, input) {
                 (0, Some(input)) => context.cipher_update(input, Some(output)),

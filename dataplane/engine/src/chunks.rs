@@ -719,7 +719,9 @@ pub(crate) enum Space {
 impl Space {
     /// Returns the space of the stores with these `infos`.
     pub fn of(infos: impl Iterator<Item = StoreInfo>) -> Self {
-        let (mut is_low, mut is_short, mut free) = (false, false, u32::MAX);
+        let mut is_low = false;
+        let mut is_short = false;
+        let mut free = u32::MAX;
         for info in infos {
             is_low |= info.free < info.slots / LOW_ON_SPACE_DIVISOR;
             is_short |= info.free <= info.slots / SHORT_OF_SPACE_DIVISOR;

@@ -30,7 +30,8 @@ pub async fn read_skipping_bad_sectors<K: Chunk>(
 ) -> Result<u32, StoreError> {
     // A stack of the ranges that remain to be read.
     let mut ranges = vec![(at, length)];
-    let (mut bad_ranges, mut unreadable_bytes) = (0, 0);
+    let mut bad_ranges = 0;
+    let mut unreadable_bytes = 0;
     while let Some((at, length)) = ranges.pop() {
         let error = match chunk.read(at, pool.alloc(length as usize).await).await {
             Ok(read) => {

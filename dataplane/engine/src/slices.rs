@@ -27,7 +27,8 @@ pub(crate) async fn walk<I, T>(
     following: &Following<'_, I>,
     mut select: &mut dyn FnMut(&I) -> Option<T>,
 ) -> Vec<T> {
-    let (mut selected, mut slice) = (Vec::new(), following(None, slice_items));
+    let mut selected = Vec::new();
+    let mut slice = following(None, slice_items);
     loop {
         selected.extend(slice.iter().filter_map(&mut select));
         if slice.len() < slice_items {

@@ -247,7 +247,8 @@ impl Pool {
 
     fn take(&self, class: usize, reserved: impl Fn(usize) -> usize) -> Option<Arc<Chunk>> {
         (class..CLASS_BYTES.len()).find_map(|at| {
-            let (class, reserved) = (&self.classes[at], reserved(at));
+            let class = &self.classes[at];
+            let reserved = reserved(at);
             let borrowed =
                 self.parent.as_ref().and_then(|parent| class.add(reserved, || parent.classes[at].pop(0)));
             borrowed

@@ -66,14 +66,16 @@ impl Stripes {
     /// Maps the volume offset `at` to its part and the offset within that part.
     #[must_use]
     pub const fn locate(self, at: u64) -> (usize, u64) {
-        let (stripe, within) = (at >> self.shift, at & (self.stripe_len() - 1));
+        let stripe = at >> self.shift;
+        let within = at & (self.stripe_len() - 1);
         ((stripe % self.parts) as usize, ((stripe / self.parts) << self.shift) + within)
     }
 
     /// Maps the offset `at` within `part` to a volume offset. The inverse of [`Self::locate`].
     #[must_use]
     pub const fn volume_offset(self, part: usize, at: u64) -> u64 {
-        let (stripe, within) = (at >> self.shift, at & (self.stripe_len() - 1));
+        let stripe = at >> self.shift;
+        let within = at & (self.stripe_len() - 1);
         ((stripe * self.parts + part as u64) << self.shift) + within
     }
 
@@ -81,8 +83,10 @@ impl Stripes {
     /// part's size.
     #[must_use]
     pub fn len_in_part(self, part: usize, at: u64) -> u64 {
-        let (stripe, within) = (at >> self.shift, at & (self.stripe_len() - 1));
-        let (round, current_part) = (stripe / self.parts, (stripe % self.parts) as usize);
+        let stripe = at >> self.shift;
+        let within = at & (self.stripe_len() - 1);
+        let round = stripe / self.parts;
+        let current_part = (stripe % self.parts) as usize;
         let partial = match part.cmp(&current_part) {
             std::cmp::Ordering::Less => self.stripe_len(),
             std::cmp::Ordering::Equal => within,
@@ -94,7 +98,8 @@ impl Stripes {
     /// Returns the portion of `range` stored in `part`, in that part's addresses, or `None` if it is empty.
     #[must_use]
     pub fn range_in_part(self, part: usize, range: BlockRange) -> Option<BlockRange> {
-        let (first, end) = (self.len_in_part(part, range.first().0), self.len_in_part(part, range.end().0));
+        let first = self.len_in_part(part, range.first().0);
+        let end = self.len_in_part(part, range.end().0);
         BlockRange::new(Lba(first), end - first).filter(|range| range.blocks() > 0)
     }
 
@@ -102,7 +107,8 @@ impl Stripes {
     /// boundary.
     #[must_use]
     pub const fn within_one_stripe(self, range: BlockRange) -> Option<(usize, BlockRange)> {
-        let (first, last) = (range.first().0, range.end().0.saturating_sub(1));
+        let first = range.first().0;
+        let last = range.end().0.saturating_sub(1);
         if range.blocks() > 0 && first >> self.shift != last >> self.shift {
             return None;
         }

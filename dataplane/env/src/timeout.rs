@@ -9,7 +9,8 @@ use crate::{Clock, Instant};
 
 /// Awaits `future`. Returns `None` if `deadline` completes first.
 pub async fn with_deadline<F: Future>(deadline: impl Future<Output = ()>, future: F) -> Option<F::Output> {
-    let (mut deadline, mut future) = (pin!(deadline), pin!(future));
+    let mut deadline = pin!(deadline);
+    let mut future = pin!(future);
     poll_fn(|cx| match future.as_mut().poll(cx) {
         Poll::Ready(output) => Poll::Ready(Some(output)),
         Poll::Pending => deadline.as_mut().poll(cx).map(|()| None),

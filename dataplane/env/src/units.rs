@@ -84,7 +84,8 @@ impl BlockRange {
 
     /// Splits the range at multiples of `step` blocks.
     pub fn pieces(self, step: u64) -> impl Iterator<Item = Self> {
-        let (mut first, end) = (self.first, self.first + self.blocks);
+        let mut first = self.first;
+        let end = self.first + self.blocks;
         std::iter::from_fn(move || {
             let next = (first - first % step).saturating_add(step).min(end);
             let piece = Self { first, blocks: next - first };

@@ -68,7 +68,8 @@ impl WriteWatch {
     /// watch.
     #[must_use]
     pub fn watch(&self, volume: VolumeId, ranges: Box<[BlockRange]>, until: Instant) -> Arc<WatchedRanges> {
-        let (until, changed) = (AtomicU64::new(until.0), AtomicBool::new(false));
+        let until = AtomicU64::new(until.0);
+        let changed = AtomicBool::new(false);
         let bounds = bounding_range(&ranges);
         let watched = Arc::new(WatchedRanges { ranges, bounds, until, changed });
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);

@@ -84,7 +84,8 @@ impl Code {
     /// below k+m.
     #[must_use]
     pub fn decoder(self, sources: &[usize], wanted: &[usize]) -> Transform {
-        let (k, generator) = (self.data(), self.generator());
+        let k = self.data();
+        let generator = self.generator();
         let row = |index: &usize| &generator[index * k..][..k];
         assert_eq!(sources.len(), k, "a decoder has k sources");
         let mut known: Vec<u8> = sources.iter().flat_map(row).copied().collect();
@@ -145,7 +146,8 @@ impl Transform {
     pub fn apply(&self, inputs: &[&[u8]], outputs: &mut [&mut [u8]]) {
         assert_eq!((inputs.len(), outputs.len()), (self.inputs, self.outputs), "wrong number of shards");
         let len = inputs[0].len();
-        let (mut from, mut to) = ([std::ptr::null(); SHARDS_MAX], [std::ptr::null_mut(); SHARDS_MAX]);
+        let mut from = [std::ptr::null(); SHARDS_MAX];
+        let mut to = [std::ptr::null_mut(); SHARDS_MAX];
         for (pointer, input) in from.iter_mut().zip(inputs) {
             assert_eq!(input.len(), len, "the shards differ in length");
             *pointer = input.as_ptr();
@@ -158,7 +160,8 @@ impl Transform {
             return;
         }
         let len = c_int::try_from(len).expect("a shard is smaller than 2 GiB");
-        let (columns, rows) = (self.inputs as c_int, self.outputs as c_int);
+        let columns = self.inputs as c_int;
+        let rows = self.outputs as c_int;
         // SAFETY: the tables were built for these dimensions, and each of the first `columns` and `rows`
         // pointers is valid for `len` bytes. ISA-L writes only the outputs, which are exclusively borrowed, and
         // requires no alignment.

@@ -131,7 +131,8 @@ impl<E: Env, L: Start> Forwarded<E, L> {
     ) -> Self {
         let (changes, reactor, is_isolated, read_window, write_window, in_flight) = Default::default();
         let (futures, sole_futures, aborts) = Default::default();
-        let (info, route) = (Cell::new(info), RefCell::new(Route { epoch: 0, way: Way::Closed }));
+        let info = Cell::new(info);
+        let route = RefCell::new(Route { epoch: 0, way: Way::Closed });
         Self(Rc::new(Shared {
             env,
             boot,
@@ -289,11 +290,13 @@ impl<E: Env, L: Start, F: OperationFuture> Future for SoleRead<E, L, F> {
 impl<E: Env, L: Start> Start for Forwarded<E, L> {
     fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, L> {
         future_enum!(Started { SoleRead, Sole, Routed });
-        let (shared, detach_on_drop) = (Rc::clone(&self.0), !matches!(operation, Operation::Read { .. }));
+        let shared = Rc::clone(&self.0);
+        let detach_on_drop = !matches!(operation, Operation::Read { .. });
         let Shared { env, route, futures, sole_futures, aborts, .. } = &*self.0;
         match (&route.borrow().way, &operation) {
             (Way::Sole(volume), &Operation::Read { range }) => {
-                let (aborts, attempt) = (aborts.get(), volume.start(issuer, operation));
+                let aborts = aborts.get();
+                let attempt = volume.start(issuer, operation);
                 Started::SoleRead(SoleRead { attempt, repetition: None, shared, issuer, range, aborts })
             }
             (Way::Sole(_), _) => {
@@ -627,7 +630,8 @@ impl<E: Env, L: Start> Execution<E, L> {
     ) -> Result<Reply, Failure> {
         let env = &self.shared.env;
         let mut call = {
-            let (encoded, deadline) = (encode(request), env.now().plus(CALL_TIMEOUT));
+            let encoded = encode(request);
+            let deadline = env.now().plus(CALL_TIMEOUT);
             client.call(Outgoing { service, args: &encoded.args, payload: &encoded.payload, deadline }, space)
         };
         let mut replied = or(async { Some((&mut call).await) }, self.superseded(epoch)).await;
@@ -659,7 +663,8 @@ impl<E: Env, L: Start> Execution<E, L> {
 
     /// Waits for the next attempt after a failure. Returns false if the time is up.
     async fn back_off(&mut self, failure: Failure) -> bool {
-        let (env, now) = (&self.shared.env, self.shared.env.now());
+        let env = &self.shared.env;
+        let now = self.shared.env.now();
         let has_expired =
             failure != Failure::Busy && now >= *self.retry_deadline.get_or_insert(now.plus(RETRY_TIMEOUT));
         if has_expired || self.is_overdue() || self.shared.is_isolated.get() {

@@ -94,7 +94,8 @@ impl<E: Env> NoticeLog<E> {
 
     /// Sends `batch` to the gateways, and waits up to [`DELIVERY_TIMEOUT`] until those that `is_live` have delivered it.
     pub async fn publish(self: &Rc<Self>, batch: NoticeBatch, is_live: impl Fn(NodeId) -> bool) {
-        let (start, origin) = (self.end.get(), batch.origin.map(|(node, _)| node));
+        let start = self.end.get();
+        let origin = batch.origin.map(|(node, _)| node);
         let mut recipients = self.update_recipients();
         batch.notices.into_iter().for_each(|notice| self.append(origin, notice));
         let end = self.end.get();
@@ -116,7 +117,8 @@ impl<E: Env> NoticeLog<E> {
         let mut recipients = self.recipients.borrow_mut();
         let mut former = std::mem::take(&mut *recipients);
         let connect = |node| {
-            let (position, is_silent) = (self.end.clone(), Cell::new(false));
+            let position = self.end.clone();
+            let is_silent = Cell::new(false);
             let client = gateways.connect(node)?;
             client.set_unused_timeout(UNUSED_TIMEOUT);
             Some(Rc::new(Recipient { node, client, position, is_silent }))
@@ -163,7 +165,8 @@ impl<E: Env> NoticeLog<E> {
 
     /// Returns the next notices for `gateway` from `position` on, and the position after them.
     fn read(&self, gateway: NodeId, position: u64) -> (Cursor, Box<[Notice]>) {
-        let (entries, now) = (self.entries.borrow(), self.env.now());
+        let entries = self.entries.borrow();
+        let now = self.env.now();
         let oldest = self.end.get() - entries.len() as u64;
         let first = position.max(oldest);
         let batch = entries.range((first - oldest) as usize..).take(ITEMS_MAX);

@@ -216,7 +216,8 @@ impl Order {
     /// earlier confirmation covers `ranges` afterwards.
     pub fn try_bypass(&self, ranges: &[BlockRange]) -> bool {
         let is_free = ranges.iter().all(|range| {
-            let (first, end) = (range.first().0, range.end().0);
+            let first = range.first().0;
+            let end = range.end().0;
             self.locks.is_available(LockRange { volume: 0, first, end, mode: LockMode::Exclusive })
         });
         if is_free {

@@ -339,7 +339,8 @@ impl<E: Env, V: Volume> Shared<E, V> {
     /// Handles one request. An update takes its place before this returns, so the places of a connection's
     /// updates are in the order in which they were sent.
     fn dispatch(self: &Rc<Self>, mut call: Call) {
-        let (node, message) = (call.peer(), std::mem::take(&mut call.message));
+        let node = call.peer();
+        let message = std::mem::take(&mut call.message);
         let payload_bytes: usize = message.payload.iter().map(|buf| buf.len()).sum();
         match decode(message) {
             None => respond(call, &Reply::Failed { error: VolumeError::Unsupported }),
@@ -356,7 +357,8 @@ impl<E: Env, V: Volume> Shared<E, V> {
                     return respond(call, &Reply::Rejected);
                 };
                 let rank = issuer.forwarded().rank.index();
-                let (own, max) = (served.in_flight_bytes[rank].get(), self.in_flight_bytes_max);
+                let own = served.in_flight_bytes[rank].get();
+                let max = self.in_flight_bytes_max;
                 // Volumes that are stalled must not shut out the others.
                 if own > 0 && (own >= max / VOLUME_SHARE_DIVISOR || self.in_flight_bytes[rank].get() >= max) {
                     return respond(call, &Reply::Busy);
@@ -473,7 +475,8 @@ impl<E: Env, V: Volume> Shared<E, V> {
         issuer: Issuer,
         operation: Operation,
     ) {
-        let (node, unanswered) = (call.peer(), &Cell::new(None));
+        let node = call.peer();
+        let unanswered = &Cell::new(None);
         let confirm = async move |ballot: &Ballot| {
             let cancelled = async {
                 call.cancelled().await;
@@ -512,7 +515,8 @@ impl<E: Env, V: Volume> Shared<E, V> {
     async fn ask_gateway(&self, call: Call) -> Option<(Call, Option<Evidence>)> {
         let asked_at = self.env.now_uncached();
         let ticket = self.next_ticket.replace(self.next_ticket.get().wrapping_add(1));
-        let (key, decision) = ((call.peer(), ticket), Rc::new(Decision::default()));
+        let key = (call.peer(), ticket);
+        let decision = Rc::new(Decision::default());
         self.undecided.borrow_mut().insert(key, Rc::clone(&decision));
         respond(call, &Reply::Confirm { ticket });
         let arrived = decision.arrived.wait_until(|| decision.received.borrow().is_some());

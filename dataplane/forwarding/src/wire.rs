@@ -211,7 +211,8 @@ impl Wire for Buf {
     fn get(input: &mut Reader<'_>) -> Option<Self> {
         let len = u32::get(input).map(|len| len as usize).filter(|len| (1..=MAX_BYTES).contains(len))?;
         let offset = data_offset(input.payload_offset, len);
-        let (buf, start) = (input.payload.get(offset / MAX_BYTES)?, offset % MAX_BYTES);
+        let buf = input.payload.get(offset / MAX_BYTES)?;
+        let start = offset % MAX_BYTES;
         input.payload_offset = offset + len;
         (start + len <= buf.len()).then(|| buf.slice(start, len))
     }

@@ -27,7 +27,8 @@ impl Completion {
     #[must_use]
     pub fn parse(bytes: &[u8; ENTRY_BYTES]) -> Self {
         let dword = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        let (second, third) = (dword(8), dword(12));
+        let second = dword(8);
+        let third = dword(12);
         Self {
             result: dword(0),
             sq_head: second as u16,

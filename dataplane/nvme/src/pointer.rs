@@ -67,7 +67,8 @@ fn set_prps<P: Platform>(
     runs: &[DmaRun],
 ) -> Result<Entry, Misaligned> {
     let mut later = remaining_pages(runs);
-    let (second, third) = (later.next(), later.next());
+    let second = later.next();
+    let third = later.next();
     let (Some(second), Some(third)) = (second, third) else {
         return Ok(entry.prps(runs[0].bus, second.unwrap_or(0)));
     };

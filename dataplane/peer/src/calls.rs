@@ -351,7 +351,8 @@ impl Calls {
         let channel = &mut state.channels[channel];
         let Some(&tag) = channel.queue.front() else { return false };
         let slot = &mut state.slots[usize::from(tag)];
-        let (service, reply_bytes_max) = (slot.service, slot.reply_bytes_max);
+        let service = slot.service;
+        let reply_bytes_max = slot.reply_bytes_max;
         if !channel.credit.is_offered() {
             self.complete(slot, Err(CallError::NotSent(Cause::UnknownService(service))));
             state.release(tag);

@@ -193,7 +193,8 @@ impl<E: Env> Inner<E> {
 
     /// Connects and reconnects. Never completes.
     async fn stay_connected(&self) {
-        let (env, limits) = (&self.shared.env, &self.shared.config.backoff);
+        let env = &self.shared.env;
+        let limits = &self.shared.config.backoff;
         let mut backoff = *limits.start();
         loop {
             let route = self.watch_route().get();
@@ -249,7 +250,8 @@ impl<E: Env> Inner<E> {
             false => Poll::Ready(ConnectionError::Protocol("an outdated protocol version")),
         });
         let Shared { env, membership, node, .. } = &*self.shared;
-        let (peer_key, since) = (link.peer_key, env.now());
+        let peer_key = link.peer_key;
+        let since = env.now();
         let has_retiring_key = || {
             let is_retiring = membership.is_key_retiring(*node, &own_key)
                 || peer_key.is_some_and(|key| membership.is_key_retiring(self.peer, &key));
@@ -263,7 +265,9 @@ impl<E: Env> Inner<E> {
     /// Waits until `route` or a key is outdated and the connection has drained. If the path has failed, gives up after
     /// one attempt. Relies on being polled after the connection, which wakes the task at each keepalive tick.
     async fn leave(&self, route: Route, has_retiring_key: &dyn Fn() -> bool) -> Result<(), ConnectionError> {
-        let (env, mut watch, mut pause) = (&self.shared.env, self.watch_route(), *DRAIN_PAUSES.start());
+        let env = &self.shared.env;
+        let mut watch = self.watch_route();
+        let mut pause = *DRAIN_PAUSES.start();
         polled_until(|| watch.get() != route || has_retiring_key()).await;
         loop {
             self.calls.set_paused(true);
@@ -288,7 +292,8 @@ impl<E: Env> Inner<E> {
 
     /// Returns `None` once `route` is outdated. The monitor runs on another reactor, so this has to poll.
     async fn await_new_route<T>(&self, route: Route) -> Option<T> {
-        let (env, mut watch) = (&self.shared.env, self.watch_route());
+        let env = &self.shared.env;
+        let mut watch = self.watch_route();
         while watch.get() == route {
             env.sleep_until(env.now().plus(ROUTE_POLL_INTERVAL)).await;
         }

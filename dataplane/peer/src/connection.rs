@@ -54,8 +54,10 @@ pub(crate) async fn run<E: Env>(
     mut link: Link<impl Stream>,
     role: &impl Role,
 ) -> ConnectionError {
-    let (env, config) = (&shared.env, &shared.config);
-    let (mut reader, mut timer) = (Reader::default(), Timer::default());
+    let env = &shared.env;
+    let config = &shared.config;
+    let mut reader = Reader::default();
+    let mut timer = Timer::default();
     let mut outbox = Outbox { is_encrypted: link.is_encrypted(), ..Outbox::default() };
     // Silence is counted in ticks, so that a pause of this process does not look like a dead peer.
     let mut silence = Duration::ZERO;

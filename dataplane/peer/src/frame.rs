@@ -150,8 +150,10 @@ impl Header {
         if raw.header_crc.get() != crc32c(&bytes[..HEADER_BYTES - 4]) {
             return Err(ConnectionError::Protocol("corrupt frame header"));
         }
-        let (tag, reply_bytes_max) = (raw.tag.get(), raw.reply_bytes_max.get());
-        let (args_bytes, payload_bytes) = (raw.args_bytes.get(), raw.payload_bytes.get());
+        let tag = raw.tag.get();
+        let reply_bytes_max = raw.reply_bytes_max.get();
+        let args_bytes = raw.args_bytes.get();
+        let payload_bytes = raw.payload_bytes.get();
         if args_bytes as usize > ARGS_BYTES_MAX
             || payload_bytes.max(reply_bytes_max) as usize > PAYLOAD_BYTES_MAX
         {

@@ -205,7 +205,8 @@ impl Answer {
         let mut cursor = Cursor(bytes);
         Some(match cursor.u8()? {
             1 => {
-                let (version, is_encrypted) = (cursor.u16()?, cursor.bool()?);
+                let version = cursor.u16()?;
+                let is_encrypted = cursor.bool()?;
                 let mut windows = Windows::default();
                 for window in &mut windows {
                     *window = u32::from_le_bytes(cursor.array()?);

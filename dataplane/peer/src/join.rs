@@ -66,7 +66,8 @@ pub async fn join(
     if details.len() > DETAILS_BYTES_MAX {
         return Err(ConnectionError::Protocol("oversized join details"));
     }
-    let (secret, signature) = (token.secret.clone(), key.sign(&join_statement(&token.secret, details)));
+    let secret = token.secret.clone();
+    let signature = key.sign(&join_statement(&token.secret, details));
     let purpose = Purpose::Join { secret, key: key.public_key(), signature, details: details.into() };
     let hello = Hello { versions: config.versions.clone(), purpose };
     let mut result = Err(Refusal::Unavailable.into());

@@ -69,7 +69,8 @@ impl Tls {
             .with_cert_resolver(own);
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        let (cluster, public_key) = (credentials.cluster, key.public_key());
+        let cluster = credentials.cluster;
+        let public_key = key.public_key();
         Ok(Self { cluster, parts, public_key, client, server })
     }
 

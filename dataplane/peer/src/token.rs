@@ -120,10 +120,13 @@ impl JoinToken {
         }
         let mut cursor = Cursor(fields);
         let cluster = ClusterId(u128::from_le_bytes(cursor.array()?));
-        let (ca_pin, secret) = (cursor.array()?, Secret(cursor.array()?));
-        let (mut servers, mut keys) = (Vec::new(), BTreeMap::new());
+        let ca_pin = cursor.array()?;
+        let secret = Secret(cursor.array()?);
+        let mut servers = Vec::new();
+        let mut keys = BTreeMap::new();
         while !cursor.0.is_empty() {
-            let (node, port) = (NodeId(cursor.u64()?), cursor.u16()?);
+            let node = NodeId(cursor.u64()?);
+            let port = cursor.u16()?;
             let ip = match cursor.u8()? {
                 IPV4 => IpAddr::from(cursor.array::<4>()?),
                 IPV6 => IpAddr::from(cursor.array::<16>()?),

@@ -185,7 +185,9 @@ impl<S: Stream> Tunnel<S> {
         let Shared { env, config, .. } = shared;
         let mut onward =
             self.onward.as_ref().map(|it| (it, RouteWatch::new(&config.routes, it.target), Pipe::new()));
-        let (mut replies, mut timer, mut silent_ticks) = (Pipe::new(), Timer::default(), 0);
+        let mut replies = Pipe::new();
+        let mut timer = Timer::default();
+        let mut silent_ticks = 0;
         let mut tick_at = env.now().plus(config.idle_timeout);
         let mut poll = |cx: &mut Context<'_>| -> Result<(), ConnectionError> {
             shared.authorize(self.client)?;

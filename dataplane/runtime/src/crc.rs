@@ -119,7 +119,8 @@ fn add_words(state: u32, block: &[u8; CRC_BLOCK_BYTES]) -> u32 {
 #[target_feature(enable = "avx2,pclmulqdq,sse4.2,vpclmulqdq")]
 fn add_block(state: u32, block: &[u8; CRC_BLOCK_BYTES]) -> u32 {
     let (folded, words) = block.split_at(FOLDED_BYTES);
-    let (rounds, words) = (folded.as_chunks::<ROUND_BYTES>().0, words.as_chunks::<8>().0);
+    let rounds = folded.as_chunks::<ROUND_BYTES>().0;
+    let words = words.as_chunks::<8>().0;
     let (first, rest) = words.split_at(STREAM_WORDS);
     let (second, rest) = rest.split_at(STREAM_WORDS);
     let (third, last) = rest.split_at(STREAM_WORDS);
@@ -176,8 +177,8 @@ fn load(round: &[u8; ROUND_BYTES]) -> [__m256i; 4] {
 #[target_feature(enable = "avx2,vpclmulqdq")]
 fn fold(vector: __m256i, by: (i64, i64), next: __m256i) -> __m256i {
     let by = _mm256_set_epi64x(by.1, by.0, by.1, by.0);
-    let (low, high) =
-        (_mm256_clmulepi64_epi128::<0x00>(vector, by), _mm256_clmulepi64_epi128::<0x11>(vector, by));
+    let low = _mm256_clmulepi64_epi128::<0x00>(vector, by);
+    let high = _mm256_clmulepi64_epi128::<0x11>(vector, by);
     _mm256_xor_si256(_mm256_xor_si256(low, high), next)
 }
 

@@ -165,7 +165,8 @@ fn two_threads_wake_one_task_at_once() {
 fn a_wakeup_that_races_with_the_end_of_its_task_and_reactor_leaks_nothing() {
     check(None, || {
         let [reactor] = reactors();
-        let (doorbell, thread) = (Arc::downgrade(&reactor.doorbell), Rc::new(std::cell::Cell::new(None)));
+        let doorbell = Arc::downgrade(&reactor.doorbell);
+        let thread = Rc::new(std::cell::Cell::new(None));
         let started = Rc::clone(&thread);
         reactor.run(|env, _| {
             env.spawn(poll_fn(move |cx| {
@@ -207,7 +208,8 @@ fn a_stop_wakes_a_reactor_and_no_request_stays_in_its_inbox() {
     check(Some(3), || {
         let ([reactor], log) = (reactors(), Log::default());
         let inbox = Arc::clone(&reactor.inbox);
-        let (caller, job) = (Arc::clone(&inbox), request(&log, 1));
+        let caller = Arc::clone(&inbox);
+        let job = request(&log, 1);
         let threads = [spawn(|| reactor.serve()), spawn(move || _ = caller.push(job))];
         inbox.stop();
         threads.into_iter().for_each(|thread| thread.join().unwrap());

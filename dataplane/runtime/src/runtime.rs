@@ -279,7 +279,8 @@ impl<M: Send + 'static> ReactorHandle<M> {
         let (sender, receiver) = reply();
         let (error_sender, error_receiver) = reply();
         let job: Job<M> = Box::new(move |env, mesh| {
-            let (task_env, task_mesh) = (env.clone(), mesh.clone());
+            let task_env = env.clone();
+            let task_mesh = mesh.clone();
             let task = reply_with(sender, async move { begin(task_env, task_mesh).await });
             env.spawn_as(std::any::type_name::<F>(), Box::pin(task));
         });
@@ -321,7 +322,8 @@ fn buffers(config: &RuntimeConfig) -> Result<Buffers, StartError> {
         let slabs = config.cores.iter().map(|core| memory::map_on(bytes, node(core)));
         slabs.collect::<io::Result<Vec<_>>>().map_err(|source| StartError::Memory { bytes, source })
     };
-    let (hosts, internal) = (map()?, map()?);
+    let hosts = map()?;
+    let internal = map()?;
     let registers = |slabs: &[Slab]| match config.register {
         BufferRegistration::Hugepages => slabs.iter().all(|slab| slab.huge),
         BufferRegistration::Always => true,
@@ -336,7 +338,8 @@ fn buffers(config: &RuntimeConfig) -> Result<Buffers, StartError> {
         let pools = slabs.into_iter().zip(&mut numbers);
         pools.map(|(slab, number)| BufPool::on_slab(plan, slab.pages, number)).collect::<Vec<_>>()
     };
-    let (hosts, internal) = (pools(hosts), pools(internal));
+    let hosts = pools(hosts);
+    let internal = pools(internal);
     Ok((hosts.into_iter().zip(internal).collect(), ranges, Arc::new(memory)))
 }
 

@@ -77,7 +77,8 @@ pub fn accept<'a>(received: &[u8], keys: &dyn Fn(&str, &str) -> &'a [TlsKey]) ->
                 && offered.iter().any(|text| text == psk.identity.as_bytes())
                 && let Some(session) = try_secret(psk, received)
             {
-                let (host_nqn, subsystem_nqn) = (host_nqn.to_owned(), subsystem_nqn.to_owned());
+                let host_nqn = host_nqn.to_owned();
+                let subsystem_nqn = subsystem_nqn.to_owned();
                 return Acceptance::Accepted(
                     Box::new(session),
                     Peer { host_nqn, subsystem_nqn, key: key.clone() },

@@ -122,7 +122,9 @@ fn expand(
     context: &str,
     derivation: Derivation,
 ) -> Option<Zeroizing<Vec<u8>>> {
-    let (len, label, context) = (secret.len() as u16, label.as_bytes(), context.as_bytes());
+    let len = secret.len() as u16;
+    let label = label.as_bytes();
+    let context = context.as_bytes();
     let info = match derivation {
         Derivation::Standard => {
             let context_len = u8::try_from(context.len()).ok()?;

@@ -29,7 +29,8 @@ pub(crate) struct Records {
 
 impl Records {
     pub fn new(received: &[u8]) -> Self {
-        let (input, end) = (received.to_vec(), received.len());
+        let input = received.to_vec();
+        let end = received.len();
         Self { input, start: 0, released: 0, end, output: Vec::new(), sent: 0 }
     }
 

@@ -147,7 +147,8 @@ impl Session {
     /// During the handshake.
     pub fn read(&mut self, wire: &mut dyn Wire, bufs: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
         assert_ne!(self.state, State::Handshaking);
-        let (mut total, mut records) = (0, 0);
+        let mut total = 0;
+        let mut records = 0;
         for buf in bufs {
             let mut filled = 0;
             while filled < buf.len() && self.state == State::Open {

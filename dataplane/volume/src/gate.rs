@@ -149,7 +149,8 @@ impl<F: OperationFuture> Passage<F> {
         let Self { future, running, kind, stage } = self;
         match running.detacher.get().filter(|_| *stage == Stage::Started && *kind != Kind::Read) {
             Some(detacher) => {
-                let (future, running) = (future.take(), Rc::clone(running));
+                let future = future.take();
+                let running = Rc::clone(running);
                 drop(detacher.run(Self { future, running, kind: *kind, stage: Stage::Detached }));
             }
             None => self.end(),

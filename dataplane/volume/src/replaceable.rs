@@ -115,7 +115,8 @@ impl<D: Disk + Clone> Replaceable<D> {
     /// # Errors
     /// A description of the mismatch if the disk's properties differ from those reported to hosts.
     pub fn reinsert(&self, disk: D) -> Result<(), String> {
-        let (inner, after) = (&self.inner, disk.info());
+        let inner = &self.inner;
+        let after = disk.info();
         let before = inner.info.get();
         if after.size_bytes != before.size_bytes {
             return Err(format!("its size is {} bytes, expected {}", after.size_bytes, before.size_bytes));
@@ -217,7 +218,8 @@ macro_rules! change {
     ($this:expr, $effect:expr, $disk:ident => $operation:expr, is_write: $is_write:literal) => {{
         let this = $this.clone();
         async move {
-            let (removals, effect) = (this.inner.removals.get(), $effect(&this));
+            let removals = this.inner.removals.get();
+            let effect = $effect(&this);
             let result = {
                 let $disk = this.current()?;
                 $operation

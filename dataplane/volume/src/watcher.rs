@@ -29,7 +29,8 @@ impl Watcher {
     /// Returns a handle for part `index` of a volume, which reports writes in the blocks of the whole volume.
     #[must_use]
     pub fn for_part(&self, stripes: Stripes, index: usize) -> Self {
-        let (watch, now) = (Arc::clone(&self.0.watch), Rc::clone(&self.0.now));
+        let watch = Arc::clone(&self.0.watch);
+        let now = Rc::clone(&self.0.now);
         Self(Rc::new(Inner { watch, now, part: Some((stripes, index)) }))
     }
 

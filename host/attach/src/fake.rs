@@ -138,7 +138,8 @@ impl Host for FakeHost {
     }
 
     fn connect(&self, connection: &Connection, _: Transport) -> Result<PathBuf> {
-        let (mut state, id) = (self.enter("connect")?, connection.volume_id);
+        let mut state = self.enter("connect")?;
+        let id = connection.volume_id;
         if state.connections.get(&id).is_some_and(|earlier| earlier.nqn != connection.nqn) {
             state.remove_device(id);
         }
@@ -198,7 +199,8 @@ impl Host for FakeHost {
 
     fn mount(&self, device: &Path, target: &Path, _: FileSystem, options: &[String]) -> Result<()> {
         let mut state = self.enter("mount")?;
-        let (volume_id, read_only) = (state.volume_of(device), options.iter().any(|option| option == "ro"));
+        let volume_id = state.volume_of(device);
+        let read_only = options.iter().any(|option| option == "ro");
         state.add_mount(target, Mount { volume_id, is_block: false, read_only })
     }
 
@@ -249,8 +251,8 @@ impl Host for FakeHost {
         target: &Path,
         options: &[String],
     ) -> Result<()> {
-        let (mut state, read_only) =
-            (self.enter("mount_share")?, options.iter().any(|option| option == "ro"));
+        let mut state = self.enter("mount_share")?;
+        let read_only = options.iter().any(|option| option == "ro");
         state.proxies.retain(|_, id| *id != volume_id);
         state.proxies.insert(proxy, volume_id);
         state.add_mount(target, Mount { volume_id: Some(volume_id), is_block: false, read_only })

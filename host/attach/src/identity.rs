@@ -148,7 +148,8 @@ impl NodeId {
     /// Returns the identity under which the machine uses volumes.
     pub fn host(&self) -> HostId {
         // A dot would put the host into a project.
-        let (readable, unique) = (self.machine.replace('.', "-"), hash(&self.to_string()).simple());
+        let readable = self.machine.replace('.', "-");
+        let unique = hash(&self.to_string()).simple();
         let text = format!("{readable:.30}{}{unique}", self.machine_tag());
         text.parse().expect("it is neither empty nor too long")
     }
@@ -174,7 +175,8 @@ impl FromStr for NodeId {
         let parse = || {
             let (machine, keys) = text.rsplit_once(':')?;
             let (public, member_key) = keys.split_at_checked(keys.len() / 2)?;
-            let (public, member_key) = (parse_public(public)?, MemberKey(parse_public(member_key)?));
+            let public = parse_public(public)?;
+            let member_key = MemberKey(parse_public(member_key)?);
             let is_valid = (1..=MACHINE_CHARS_MAX).contains(&machine.chars().count());
             Some(Self { machine: is_valid.then(|| machine.to_owned())?, public, member_key })
         };

@@ -78,7 +78,8 @@ impl KeyDirectory {
 
 /// Creates a file that only its owner can read, atomically and durably, unless it exists.
 pub(crate) fn create_secret(directory: &Path, name: &str, text: &str) -> Result<()> {
-    let (path, temporary) = (directory.join(name), directory.join(format!("{name}.new")));
+    let path = directory.join(name);
+    let temporary = directory.join(format!("{name}.new"));
     let create = || {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
         let directory = File::open(directory)?;
@@ -105,7 +106,8 @@ fn read_if_present<K: NvmeKey>(path: &Path) -> Result<Option<K>> {
 
 /// Reads one key from the source `name`. Errors never quote its contents.
 pub fn read_key<K: NvmeKey>(opened: io::Result<impl Read>, name: &str) -> Result<K> {
-    let (request, mut text) = (format!("read a key from {name}"), String::new());
+    let request = format!("read a key from {name}");
+    let mut text = String::new();
     let read = opened.and_then(|source| source.take(FILE_BYTES_MAX).read_to_string(&mut text));
     read.map_err(|error| Error::new(ErrorKind::Failed, &request, error))?;
     K::parse(&text).map_err(|cause| Error::new(ErrorKind::Invalid, request, cause))

@@ -182,7 +182,8 @@ impl Claim {
 
     /// Returns a target name that has never been used. `prefix` is that of the project.
     pub fn new_target_name(&self, prefix: &str) -> String {
-        let (access, volume) = (self.access.as_str(), self.volume_id.simple());
+        let access = self.access.as_str();
+        let volume = self.volume_id.simple();
         format!("{prefix}{access}-{volume}-{:016x}-{}", self.host_key, nonce())
     }
 }

@@ -137,7 +137,8 @@ impl Plugin {
         let options = &options;
         let file_system = options.file_system.unwrap_or_default();
         options.size_bytes.map_or(Ok(()), |size_bytes| file_system.check_size(size_bytes))?;
-        let (_lock, node) = (self.locks.lock(&name.0), self.node());
+        let _lock = self.locks.lock(&name.0);
+        let node = self.node();
         let qualified = self.qualify(name)?;
         self.owner.check_name(&qualified)?;
         if shared || file_system == FileSystem::default() {
@@ -156,8 +157,8 @@ impl Plugin {
         let _lock = self.locks.lock(&name.0);
         if let Some(record) = self.records.get(&name.0)? {
             if self.is_used(name, &record)? {
-                let (request, cause) =
-                    (format!("remove volume {}", name.0), "it is in use by a container on this host");
+                let request = format!("remove volume {}", name.0);
+                let cause = "it is in use by a container on this host";
                 let hint = format!("if none is running, run `umount {}`", self.mount_point(name).display());
                 return Err(Error::new(ErrorKind::InUse, request, cause).hint(hint));
             }
@@ -303,7 +304,8 @@ impl Plugin {
 
     /// Persists the record of a volume that is about to be published.
     fn begin_use(&self, name: &Name, volume: &VolumeView) -> Result<Record> {
-        let (volume_id, is_share) = (volume.id, volume.labels.contains_key(SHARE_LABEL));
+        let volume_id = volume.id;
+        let is_share = volume.labels.contains_key(SHARE_LABEL);
         match self.records.get(&name.0)? {
             Some(earlier) if earlier.volume_id != volume_id => self.release(name, &earlier)?,
             Some(record) if self.is_used(name, &record)? => return Ok(record),
@@ -350,7 +352,8 @@ impl Plugin {
     }
 
     fn attach_and_mount(&self, name: &Name, volume: &VolumeView) -> Result<()> {
-        let (volume_id, read_only) = (volume.id, volume.read_only);
+        let volume_id = volume.id;
+        let read_only = volume.read_only;
         let (target, (device, file_system)) =
             (self.mount_point(name), self.attach(&volume.name, volume_id, None)?);
         if self.mounted_volume(name)? != Some(volume_id) {

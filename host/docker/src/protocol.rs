@@ -96,7 +96,8 @@ fn dispatch(plugin: &Plugin, method: &str, body: &[u8]) -> Result<Option<Value>>
     let request = parsed
         .map_err(|error| Error::new(ErrorKind::Invalid, "parse the request", error))?
         .unwrap_or_default();
-    let (name, done) = (plugin.name(&request.name), |()| json!({ "Err": "" }));
+    let name = plugin.name(&request.name);
+    let done = |()| json!({ "Err": "" });
     Ok(Some(match method {
         "Plugin.Activate" => json!({ "Implements": ["VolumeDriver"] }),
         "VolumeDriver.Capabilities" => json!({ "Capabilities": { "Scope": "global" } }),

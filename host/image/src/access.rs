@@ -27,9 +27,10 @@ impl Access {
     /// may be that of a volume in a snapshot.
     pub(crate) fn grant(client: &Client, name: &str, volume: &VolumeView) -> Reply<Self> {
         // Any viewer can read the host's names, so each protocol needs a secret.
-        let (id, chap) = (Uuid::new_v4(), Uuid::new_v4().to_string());
-        let (nqn, iqn) =
-            (format!("nqn.2014-08.org.nvmexpress:uuid:{id}"), format!("iqn.2026-11.io.ashlar:{id}"));
+        let id = Uuid::new_v4();
+        let chap = Uuid::new_v4().to_string();
+        let nqn = format!("nqn.2014-08.org.nvmexpress:uuid:{id}");
+        let iqn = format!("iqn.2026-11.io.ashlar:{id}");
         let host = CreateHostRequest {
             name: name.into(),
             nqn: Some(nqn.clone()),

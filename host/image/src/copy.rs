@@ -180,7 +180,9 @@ impl<'a> Copier<'a> {
         let command_bytes = controller.transfer_bytes_max().min(COMMAND_BYTES_MAX);
         let depth = controller.io_entries_max().min(QUEUE_DEPTH) as u16;
         let mut queue = controller.io_queue(1, depth, command_bytes as usize, true)?;
-        let (mut buffer, mut done, connected) = (vec![0; RX_BYTES], Vec::new(), Instant::now());
+        let mut buffer = vec![0; RX_BYTES];
+        let mut done = Vec::new();
+        let connected = Instant::now();
         while !self.pending.is_empty() || !self.in_flight.is_empty() {
             check_cancelled(self.monitor)?;
             if let Some(admission) = &mut self.admission
@@ -210,12 +212,14 @@ impl<'a> Copier<'a> {
         let (Some(slot), Some(next)) = (queue.next_slot(), self.pending.front_mut()) else {
             return Ok(false);
         };
-        let (offset, bytes) = (next.start, command_bytes.min(next.end - next.start));
+        let offset = next.start;
+        let bytes = command_bytes.min(next.end - next.start);
         next.start += bytes;
         if next.start == next.end {
             self.pending.pop_front();
         }
-        let (lba, blocks) = (offset / self.block_bytes, (bytes / self.block_bytes) as u32);
+        let lba = offset / self.block_bytes;
+        let blocks = (bytes / self.block_bytes) as u32;
         let (command, data) = match self.direction {
             Direction::ToFile => (io::read(NSID, lba, blocks), Data::FromController(bytes as u32)),
             Direction::ToVolume { file_bytes } => {
@@ -281,7 +285,8 @@ fn is_zero(data: &[u8]) -> bool {
 
 /// Writes the non-zero pages of `data`, and returns their length in bytes.
 fn write_sparse(file: &File, data: &[u8], offset: u64) -> std::io::Result<u64> {
-    let (mut start, mut written) = (0, 0);
+    let mut start = 0;
+    let mut written = 0;
     while start < data.len() {
         let pages = data[start..].chunks(PAGE_BYTES as usize);
         let run: usize = pages.take_while(|page| !is_zero(page)).map(<[u8]>::len).sum();

@@ -58,7 +58,8 @@ impl Extents {
         monitor: &dyn Monitor,
     ) -> Reply<Self> {
         let mut extents = Self { ranges: Vec::new(), volume_bytes: volume.size_bytes };
-        let (mut offset, mut progressed) = (0, Instant::now());
+        let mut offset = 0;
+        let mut progressed = Instant::now();
         let mut failure = "no node listens for it".to_owned();
         monitor.begin("scanning", volume.size_bytes);
         for path in paths.iter().cycle() {

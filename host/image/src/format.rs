@@ -92,8 +92,10 @@ fn check_looks_raw(header: &Header) -> Reply<()> {
 fn check_qcow2(header: &Header) -> Reply<()> {
     /// The incompatible feature bit for an external data file.
     const EXTERNAL_DATA: u8 = 1 << 2;
-    let (version, backing_offset, encryption, features) =
-        (&header[4..8], &header[8..16], &header[32..36], header[79]);
+    let version = &header[4..8];
+    let backing_offset = &header[8..16];
+    let encryption = &header[32..36];
+    let features = header[79];
     if !header.starts_with(QCOW2_MAGIC) {
         Err(error(ApiErrorKind::Invalid, "it is not a qcow2 image", "specify its format with --format"))
     } else if backing_offset != [0; 8] {

@@ -102,7 +102,8 @@ fn run(command: &mut Command, monitor: &dyn Monitor, report: impl Fn(f64)) -> Re
     })?;
     let (out, mut err) = child.stdout.take().zip(child.stderr.take()).expect("both streams are piped");
     let (sender, lines) = mpsc::channel();
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     std::thread::scope(|scope| {
         scope.spawn(move || {
             let lines = BufReader::new(out.take(STDOUT_BYTES_MAX)).split(b'\r');

@@ -44,12 +44,14 @@ impl<'a> Registration<'a> {
         monitor: &'a dyn Monitor,
     ) -> Reply<Self> {
         check_cancelled(monitor)?;
-        let (tag, group) =
-            (unique_name(&format!("{}{kind}", Temporaries::tag_prefix(group))), group.to_string());
+        let tag = unique_name(&format!("{}{kind}", Temporaries::tag_prefix(group)));
+        let group = group.to_string();
         client.begin_temporaries(&group, &tag, lifetime.as_secs().try_into().unwrap_or(u32::MAX))?;
         let (sender, stopped) = mpsc::channel();
         let renew = {
-            let (client, group, tag) = (client.clone(), group.clone(), tag.clone());
+            let client = client.clone();
+            let group = group.clone();
+            let tag = tag.clone();
             move || {
                 while stopped.recv_timeout(lifetime / RENEWALS_PER_LIFETIME) == Err(RecvTimeoutError::Timeout)
                 {
@@ -82,7 +84,8 @@ impl Drop for Registration<'_> {
             let is_transient =
                 matches!(error.detail.kind, ApiErrorKind::Unavailable | ApiErrorKind::Conflict);
             if !is_transient || Instant::now() >= deadline {
-                let (tag, cause) = (&self.tag, &error.detail.cause);
+                let tag = &self.tag;
+                let cause = &error.detail.cause;
                 return self
                     .monitor
                     .warn(format!("the cluster will delete the objects named after {tag} later ({cause})"));

@@ -93,7 +93,8 @@ impl Layout {
     /// A tenant can write any file system onto a volume before it becomes a share. A link in place of a record would make root
     /// overwrite or delete a file of this machine. Nobody can add a link later, because clients see only the inside of `files`.
     fn find_foreign_entry(&self) -> io::Result<Option<PathBuf>> {
-        let (mut pending, mut count) = (vec![PathBuf::from(RECORDS), PathBuf::from(FILES)], 0);
+        let mut pending = vec![PathBuf::from(RECORDS), PathBuf::from(FILES)];
+        let mut count = 0;
         while let Some(path) = pending.pop() {
             let kind = match fs::symlink_metadata(self.root.join(&path)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -148,13 +149,15 @@ impl Layout {
         self.open_record("reserve")?.set_len(0)?;
         // Ganesha forgets the clients in v4old when it starts. They are there if its predecessor died during the grace period.
         for entry in fs::read_dir(self.record("v4old"))? {
-            let (entry, current) = (entry?, self.record("v4recov"));
+            let entry = entry?;
+            let current = self.record("v4recov");
             let current = current.join(entry.file_name());
             if !current.exists() {
                 fs::rename(entry.path(), current)?;
             }
         }
-        let (file, mut bytes) = (self.open_record("epoch")?, [0; 8]);
+        let file = self.open_record("epoch")?;
+        let mut bytes = [0; 8];
         file.read_at(&mut bytes, 0)?;
         // The time keeps the epoch rising after the volume was restored to a snapshot.
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -167,7 +170,8 @@ impl Layout {
     fn configuration(&self, volume_id: Uuid, settings: &Settings) -> io::Result<String> {
         let root = self.root.to_str().filter(|path| !path.contains(['"', '\\', '\n']));
         let root = root.ok_or_else(|| io::Error::other("Ganesha cannot be given this path"))?;
-        let (lease, grace) = (settings.nfs_lease().as_secs(), settings.nfs_grace().as_secs());
+        let lease = settings.nfs_lease().as_secs();
+        let grace = settings.nfs_grace().as_secs();
         let (fsid_major, fsid_minor) = volume_id.as_u64_pair();
         // Clients recognise a server by its owner and scope, so all servers of the share have the same.
         Ok(format!(
@@ -222,7 +226,8 @@ impl Ganesha {
         settings: &Settings,
     ) -> Result<(Self, File)> {
         let start = || -> io::Result<_> {
-            let (epoch, path) = (layout.begin_epoch()?, directory.join("ganesha.conf"));
+            let epoch = layout.begin_epoch()?;
+            let path = directory.join("ganesha.conf");
             fs::write(&path, layout.configuration(volume_id, settings)?)?;
             let mut command = system_command("setpriv");
             command.args(["--pdeathsig", "KILL", "unshare", "--net", "--mount", "--propagation", "slave"]);

@@ -44,8 +44,10 @@ pub fn start(context: Context, local: TcpListener) -> Result<Arc<Context>> {
             .and_then(|()| tokio::net::TcpListener::from_std(listener))
             .map_err(failed)
     };
-    let (local, public) = (register(local)?, register(public)?);
-    let (follower, waker) = (Follower::new(context.clone(), port), context.clone());
+    let local = register(local)?;
+    let public = register(public)?;
+    let follower = Follower::new(context.clone(), port);
+    let waker = context.clone();
     spawn_flusher(move || runtime.block_on(proxy.run(local, public)));
     spawn_flusher(move || follower.run());
     thread::spawn(move || waker.keep_client_awake());
@@ -100,7 +102,8 @@ struct Follower {
 
 impl Follower {
     fn new(context: Arc<Context>, port: u16) -> Self {
-        let (cluster, election) = (context.cluster.with_present_credentials(), Election::default());
+        let cluster = context.cluster.with_present_credentials();
+        let election = Election::default();
         let unfit_until = Duration::ZERO;
         Self {
             context,
@@ -119,7 +122,8 @@ impl Follower {
     }
 
     fn run(mut self) {
-        let (mut polled_at, mut connected_at) = (None, now());
+        let mut polled_at = None;
+        let mut connected_at = now();
         loop {
             if now() >= connected_at + RECONNECT_INTERVAL {
                 (self.cluster, connected_at) = (self.context.cluster.with_present_credentials(), now());
@@ -169,8 +173,10 @@ impl Follower {
     }
 
     fn read_and_act(&mut self) -> Result<()> {
-        let (context, asked_at) = (self.context.clone(), now());
-        let (host, key) = (context.host_name()?, MemberKey(context.key.public_key()));
+        let context = self.context.clone();
+        let asked_at = now();
+        let host = context.host_name()?;
+        let key = MemberKey(context.key.public_key());
         let share = self.cluster.call(|client| client.share_by_id(context.volume_id))?;
         let Some(share) = share.filter(|share| share.key_of(&host) == Some(key)) else {
             tracing::warn!(volume = %context.volume_id, "this machine is not a member of the share");

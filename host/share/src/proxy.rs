@@ -77,7 +77,8 @@ impl Proxy {
     /// Serves the kernel on `local`, and the members on `public`, until the member has ended.
     pub async fn run(self, local: TcpListener, public: TcpListener) {
         let mut phase = self.status.phase.subscribe();
-        let (this, mut handshakes) = (&Arc::new(self), Handshakes::default());
+        let this = &Arc::new(self);
+        let mut handshakes = Handshakes::default();
         tokio::select! {
             () = accept_all(local, |socket, _| this.clone().serve_kernel(socket)) => {}
             () = accept_all(public, |socket, peer| this.clone().serve_member(socket, handshakes.begin(peer))) => {}
@@ -158,7 +159,8 @@ impl Proxy {
         socket: TcpStream,
         displaced: oneshot::Receiver<()>,
     ) -> io::Result<()> {
-        let (mut shares, mut servers) = (self.status.share.subscribe(), self.status.nfs_server.subscribe());
+        let mut shares = self.status.share.subscribe();
+        let mut servers = self.status.nfs_server.subscribe();
         let Some(namespace) = servers.borrow_and_update().clone() else { return Ok(()) };
         let accept = self.tunnels.accept(socket, |key| lists(&self.status.share.borrow(), key));
         let (mut tunnel, key) = tokio::select! {
@@ -289,7 +291,8 @@ fn is_owned_by_root(table: &str, local: SocketAddrV4, remote: SocketAddrV4) -> b
     const ESTABLISHED: &str = "01";
     #[expect(clippy::host_endian_bytes, reason = "the kernel prints the address as a number of this machine")]
     let text = |it: SocketAddrV4| format!("{:08X}:{:04X}", u32::from_ne_bytes(it.ip().octets()), it.port());
-    let (local, remote) = (text(local), text(remote));
+    let local = text(local);
+    let remote = text(remote);
     table.lines().any(|line| {
         matches!(line.split_whitespace().collect::<Vec<_>>()[..],
             [_, from, to, ESTABLISHED, _, _, _, "0", ..] if from == local && to == remote)

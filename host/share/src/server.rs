@@ -153,7 +153,8 @@ impl Term {
 
     /// Gets access to the volume, formats it if it is blank, and mounts it.
     fn mount(&self, target: &Name) -> Result<Layout> {
-        let (context, mount_point) = (&*self.context, self.mount_point());
+        let context = &*self.context;
+        let mount_point = self.mount_point();
         let share =
             context.command(&context.cluster, MemberCommand::Attach { target: target.to_string() })?;
         let device = self.connect()?;
@@ -190,7 +191,8 @@ impl Term {
     /// Keeps the NFS server `running` while the lease is valid.
     fn supervise(&self, layout: &Layout, running: &mut Option<Ganesha>) -> Result<()> {
         let Context { status, settings, host, volume_id, directory, .. } = &*self.context;
-        let (mut started_at, mut had_path_at) = (now(), now());
+        let mut started_at = now();
+        let mut had_path_at = now();
         while !self.must_stop() {
             self.progress.deadline.set(now() + PATHLESS_LEASES_MAX * settings.lease);
             if status.valid_until.elapsed() > settings.lease && running.is_some() {
@@ -223,8 +225,10 @@ impl Term {
     /// Follows the size of the volume and the gateways of the cluster, and notices a file system that has failed.
     fn look_after(&self, layout: &Layout) -> Result<()> {
         let Context { status, settings, host, volume_id, .. } = &*self.context;
-        let (began, mut grown_bytes) = (now(), 0);
-        let (mut upkept_at, mut refreshed_at) = (Duration::ZERO, began);
+        let began = now();
+        let mut grown_bytes = 0;
+        let mut upkept_at = Duration::ZERO;
+        let mut refreshed_at = began;
         let report = |error: Error| tracing::warn!(volume = %volume_id, "{error}");
         while !self.must_stop() {
             sleep(CHECK_INTERVAL);

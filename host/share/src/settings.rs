@@ -32,7 +32,8 @@ impl Settings {
 
     /// Returns the default settings with this `directory`.
     pub fn new(directory: PathBuf) -> Self {
-        let (ports, lease) = (Self::DEFAULT_PORTS, Self::DEFAULT_LEASE);
+        let ports = Self::DEFAULT_PORTS;
+        let lease = Self::DEFAULT_LEASE;
         Self { directory, transport: Transport::default(), address: None, ports, lease }
     }
 

@@ -114,7 +114,8 @@ impl Shares {
             ganesha::check_installed()?;
         }
         let Joined { context, proxy, .. } = self.join(volume_id, file_system)?;
-        let (deadline, request) = (self.deadline(), format!("mount share {volume_id}"));
+        let deadline = self.deadline();
+        let request = format!("mount share {volume_id}");
         while !context.is_answered() {
             let failure = context.status.failure.borrow().clone();
             let is_transient =
@@ -146,7 +147,8 @@ impl Shares {
     ///
     /// Fails with [`ErrorKind::InUse`] while the share is mounted on this machine, in any mount namespace.
     pub fn leave(&self, volume_id: Uuid) -> Result<()> {
-        let (request, directory) = (format!("leave share {volume_id}"), self.directory(volume_id));
+        let request = format!("leave share {volume_id}");
+        let directory = self.directory(volume_id);
         if let Some(Record { proxy, .. }) = self.read_record(volume_id)? {
             let deadline = now() + RELEASE_TIMEOUT;
             while self.host.is_share_in_use(proxy)? {

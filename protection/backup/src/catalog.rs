@@ -120,7 +120,8 @@ impl Repository {
         if let Some(catalog) = decoded.filter(|catalog| catalog.group == *group) {
             return Ok((catalog, seen));
         }
-        let (found, mut catalog) = (self.find_backups(group).await?, Catalog::new(group));
+        let found = self.find_backups(group).await?;
+        let mut catalog = Catalog::new(group);
         catalog.adopt(&found);
         catalog.unreadable = NonZeroUsize::new(found.unreadable);
         Ok((Catalog { first: catalog.next, rebuilt: true, labels: found.labels, ..catalog }, seen))

@@ -47,7 +47,8 @@ impl Repository {
         source: &dyn Source,
         progress: &Progress,
     ) -> Result<Summary> {
-        let (group, id) = (manifest.group.clone(), manifest.summary.id);
+        let group = manifest.group.clone();
+        let id = manifest.summary.id;
         if manifest.volumes.len() > VOLUMES_MAX {
             return Err(Error::Refused(
                 ApiErrorKind::Limit,
@@ -202,7 +203,8 @@ impl<'a> Changes<'a> {
 
     /// Consumes the changes in `region`, and returns a flag for each of its blocks.
     async fn take(&mut self, region: &Region) -> Result<Vec<bool>> {
-        let (mut dirty, end) = (vec![false; region.blocks()], region.offset_bytes + region.size_bytes);
+        let mut dirty = vec![false; region.blocks()];
+        let end = region.offset_bytes + region.size_bytes;
         let within = |offset: u64| offset.min(end).saturating_sub(region.offset_bytes) as usize;
         while let Some(extent) = self.peek(end).await? {
             dirty[within(extent.start) / BLOCK_BYTES..within(extent.end).div_ceil(BLOCK_BYTES)].fill(true);
@@ -254,7 +256,8 @@ impl Upload<'_> {
                 async move { self.region(&region, dirty, inherited).await.map(|index| (number, index)) };
             Ok(Some((upload, (changes, number + 1))))
         });
-        let (mut work, mut regions) = (Box::pin(work.try_buffered(CONCURRENCY)), BTreeMap::new());
+        let mut work = Box::pin(work.try_buffered(CONCURRENCY));
+        let mut regions = BTreeMap::new();
         while let Some((number, index)) = work.try_next().await? {
             regions.extend(index.map(|index| (number, index)));
             if self.manifest.summary.regions as usize + regions.len() > REGIONS_MAX {
@@ -368,8 +371,9 @@ impl Upload<'_> {
     ) -> Result<Option<Pack>> {
         static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
         let _slot = self.slots.acquire().await;
-        let (mut content, mut runs, mut count) =
-            (Vec::with_capacity(blocks.len() * BLOCK_BYTES), Vec::new(), 0);
+        let mut content = Vec::with_capacity(blocks.len() * BLOCK_BYTES);
+        let mut runs = Vec::new();
+        let mut count = 0;
         for blocks in blocks.chunks(TRANSFER_BLOCKS) {
             let extents = region.extents(blocks);
             let expected_bytes: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();

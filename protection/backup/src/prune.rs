@@ -156,7 +156,8 @@ impl Repository {
     ) -> Result<Pruned> {
         // A key that cannot delete could still remove the backups from the catalog.
         self.check_may_delete().await?;
-        let (is_one, mut findings) = (matches!(selection, Selection::One(_)), Findings::default());
+        let is_one = matches!(selection, Selection::One(_));
+        let mut findings = Findings::default();
         // No backup may expire in favour of one whose manifest is damaged.
         if !is_one && !selection.select(&self.catalog(group).await?.0).is_empty() {
             self.record(group, &findings).await?;
@@ -236,7 +237,10 @@ impl Repository {
                 }
             }
             // A listing has the objects of a directory together, so each region is marked once.
-            let (mut marked, mut used, mut unknown, mut garbage) = (None, BTreeSet::new(), None, Vec::new());
+            let mut marked = None;
+            let mut used = BTreeSet::new();
+            let mut unknown = None;
+            let mut garbage = Vec::new();
             let mut objects = self.store.list(&group_path(group, "data"));
             while let Some(object) = objects.next().await? {
                 let key = region_of(&object.location).filter(|key| is_in_pass(*key));
@@ -244,7 +248,8 @@ impl Repository {
                 if marked.replace(key) != Some(key) {
                     used.clear();
                     unknown = unknown_in_group;
-                    let (directory, lowest) = (region_path(group, key.0, key.1), Reference::default());
+                    let directory = region_path(group, key.0, key.1);
+                    let lowest = Reference::default();
                     for &(_, reference) in indexes.range((key, lowest)..).take_while(|it| it.0 == key) {
                         let index = self.index(&directory, reference, REGION_BLOCKS).await;
                         let index =

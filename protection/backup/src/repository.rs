@@ -211,7 +211,8 @@ impl Repository {
     }
 
     pub(crate) async fn listing(&self, directory: &Path) -> Result<Listing> {
-        let (mut objects, mut listing) = (self.store.list(directory), Listing::new());
+        let mut objects = self.store.list(directory);
+        let mut listing = Listing::new();
         while listing.len() < LISTED_MAX
             && let Some(object) = objects.next().await?
         {
@@ -293,8 +294,8 @@ impl Repository {
         }
         groups.retain(|group| project.is_none_or(|project| project.contains(group.as_str())));
         let reads: Vec<_> = groups.into_iter().map(|group| self.owned_catalog(group)).collect();
-        let (mut catalogs, mut list) =
-            (stream::iter(reads).buffered(CONCURRENT_CATALOGS), BackupList::default());
+        let mut catalogs = stream::iter(reads).buffered(CONCURRENT_CATALOGS);
+        let mut list = BackupList::default();
         while let Some(catalog) = catalogs.try_next().await? {
             if list.backups.len() > LISTED_MAX {
                 return Err(Error::Refused(

@@ -138,8 +138,8 @@ impl Repository {
         let mut findings = progress.findings();
         let result = match findings.damaged.values().next() {
             Some(first) if result.is_ok() && sink.is_none() => {
-                let (count, or_more) =
-                    (findings.damaged.len(), if findings.is_truncated() { " or more" } else { "" });
+                let count = findings.damaged.len();
+                let or_more = if findings.is_truncated() { " or more" } else { "" };
                 Err(Error::Corrupt(format!("{first}; damaged objects: {count}{or_more}")))
             }
             _ => result,
@@ -272,7 +272,8 @@ impl Download<'_> {
             self.progress.add(region.size_bytes, 0);
             return Ok(region.extents(&Vec::from_iter(0..region.blocks())));
         };
-        let (share_bytes, mut lost) = (region.size_bytes / packs.len().max(1) as u64, Vec::new());
+        let share_bytes = region.size_bytes / packs.len().max(1) as u64;
+        let mut lost = Vec::new();
         for packs in packs.chunks(256) {
             let intact = try_join_all(packs.iter().map(|pack| self.pack(&region, pack, share_bytes))).await?;
             let damaged = packs.iter().zip(intact).filter(|(_, is_intact)| !is_intact);
@@ -300,8 +301,8 @@ impl Download<'_> {
             let (blocks, positions): (Vec<usize>, Vec<usize>) =
                 pack.runs.iter().flat_map(|run| run.blocks().zip(usize::from(run.position)..)).unzip();
             for (blocks, positions) in blocks.chunks(TRANSFER_BLOCKS).zip(positions.chunks(TRANSFER_BLOCKS)) {
-                let (extents, mut data) =
-                    (region.extents(blocks), Vec::with_capacity(blocks.len() * BLOCK_BYTES));
+                let extents = region.extents(blocks);
+                let mut data = Vec::with_capacity(blocks.len() * BLOCK_BYTES);
                 for position in positions {
                     data.extend_from_slice(&content[position * BLOCK_BYTES..][..BLOCK_BYTES]);
                 }

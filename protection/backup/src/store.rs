@@ -190,7 +190,8 @@ impl Store {
         if matches!(reply.payload, GetResultPayload::File(..)) {
             return Ok(Some(reply.bytes().await?.into()));
         }
-        let (mut bytes, mut body) = (Vec::with_capacity(size_bytes as usize), reply.into_stream());
+        let mut bytes = Vec::with_capacity(size_bytes as usize);
+        let mut body = reply.into_stream();
         while bytes.len() as u64 <= size_bytes
             && let Some(part) = body.try_next().await?
         {

@@ -28,8 +28,9 @@ impl MirrorService {
     /// replica if that is missing.
     pub async fn enable(&self, request: EnableMirrorRequest) -> Result<MirrorView, ApiError> {
         let parse = |text: &str| parse_name(text, "enable a mirror");
-        let (group, remote, interval_ms) =
-            (parse(&request.group)?, parse(&request.remote)?, request.interval_ms);
+        let group = parse(&request.group)?;
+        let remote = parse(&request.remote)?;
+        let interval_ms = request.interval_ms;
         let remote_group = parse(request.remote_group.as_ref().unwrap_or(&request.group))?;
         let fail = |reason: Reason| reason.into_error(format!("mirror group {group} to remote {remote}"));
         let state = self.current_state().await.map_err(fail)?;
@@ -49,7 +50,9 @@ impl MirrorService {
                 ));
             }
             None => {
-                let (id, volume_mask, remote) = (self.new_uuid(), self.new_uuid(), remote.clone());
+                let id = self.new_uuid();
+                let volume_mask = self.new_uuid();
+                let remote = remote.clone();
                 MirrorChange::Create(NewMirror { id, remote, volume_mask, interval_ms, is_primary: true })
             }
         };

@@ -57,7 +57,8 @@ impl Remotes {
         let is_status = matches!(request, Request::Sides { .. } | Request::Health | Request::Authorities);
         let limit = if is_status { STATUS_TIMEOUT } else { CALL_TIMEOUT };
         let bytes = serde_json::to_vec(&request).expect("a request has no fallible values");
-        let (first, count) = (self.preferred(name), remote.addresses.len());
+        let first = self.preferred(name);
+        let count = remote.addresses.len();
         let secret = self.control.keys().reveal(&remote.secret)?.0;
         let mut failure = None;
         for index in (first..first + count).map(|index| index % count) {
@@ -121,7 +122,8 @@ impl Remotes {
     }
 
     fn set_status(&self, name: &Name, status: Result<Sides, Reason>) {
-        let (mut contacts, state) = (self.contacts.borrow_mut(), self.control.state());
+        let mut contacts = self.contacts.borrow_mut();
+        let state = self.control.state();
         contacts.entry(name.clone()).or_default().status = Some((self.runtime.now_ms(), status));
         contacts.retain(|name, _| state.mirrors().remotes().contains_key(name));
     }

@@ -59,7 +59,8 @@ impl MirrorService {
             Request::Invite { id, group, interval_ms } => {
                 let remote = remote?;
                 if state.mirrors().with_remote(remote).all(|(_, it)| it.id != id) {
-                    let (remote, volume_mask) = (remote.clone(), self.new_uuid());
+                    let remote = remote.clone();
+                    let volume_mask = self.new_uuid();
                     let new = NewMirror { id, remote, volume_mask, interval_ms, is_primary: false };
                     self.change(&group, MirrorChange::Create(new)).await.map_err(failed_step)?;
                 }
@@ -79,8 +80,9 @@ impl MirrorService {
             }
             Request::Changes { id, point, base, volume, offset_bytes } => {
                 let source = Source::find(&state, remote?, id, &point, base.as_ref())?;
-                let (volume, from, to) =
-                    (source.volume(volume)?, source.base.map(|it| it.id), source.snapshot.id);
+                let volume = source.volume(volume)?;
+                let from = source.base.map(|it| it.id);
+                let to = source.snapshot.id;
                 let page = self.control.snapshot_changes(
                     source.group.id,
                     volume,

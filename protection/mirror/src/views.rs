@@ -144,7 +144,8 @@ impl MirrorService {
     }
 
     fn view(&self, group: &Name, own: &Mirror) -> MirrorView {
-        let (progress, side) = (&own.progress, self.remotes.recent_side(own));
+        let progress = &own.progress;
+        let side = self.remotes.recent_side(own);
         let other = side.as_ref().ok().and_then(Option::as_ref);
         let point = other.and_then(|other| crate::worker::common_point(own, other));
         // The report of the other side may be older than the record, so only an empty replica overrides that.

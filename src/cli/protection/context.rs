@@ -126,7 +126,8 @@ impl Contexts {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries.map_err(failed("read", &self.0))?,
         };
-        let (current, mut views) = (self.current()?, Vec::new());
+        let current = self.current()?;
+        let mut views = Vec::new();
         for entry in entries {
             let entry = entry.map_err(failed("read", &self.0))?;
             if let Ok(name) = Name::parse(&entry.file_name().to_string_lossy()) {
@@ -267,7 +268,8 @@ pub(crate) fn run(command: ContextCommand, global: &Global, matches: &ArgMatches
             let name = name.or(global.context.clone()).or(contexts.current()?).ok_or_else(|| {
                 CliError::new(Exit::Usage, "there is no current context", "specify the name of a context")
             })?;
-            let (directory, mut global) = (contexts.find(&name)?, global.clone());
+            let directory = contexts.find(&name)?;
+            let mut global = global.clone();
             // The certificates that the context has so far authenticate the answer.
             select(&mut global, &directory)?;
             let pem = global.client().ca_bundle()?.pem;

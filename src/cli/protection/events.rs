@@ -45,8 +45,8 @@ fn severity_parser() -> impl TypedValueParser<Value = Severity> {
 
 pub(crate) fn run(arguments: &Events, global: &Global) -> Result<(), CliError> {
     let Events { limit, severity, before, after, watch, ref actor } = *arguments;
-    let (client, mut query) =
-        (global.client(), EventQuery { before, after, limit: None, severity, actor: actor.clone() });
+    let client = global.client();
+    let mut query = EventQuery { before, after, limit: None, severity, actor: actor.clone() };
     let mut list = fetch(
         &client,
         query.clone(),
@@ -81,7 +81,8 @@ pub(crate) fn run(arguments: &Events, global: &Global) -> Result<(), CliError> {
 
 /// Returns the newest `limit` events that `query` selects, from as many pages as that takes.
 fn fetch(client: &Client, mut query: EventQuery, limit: u32) -> Result<EventList, CliError> {
-    let (mut events, limit) = (Vec::new(), limit as usize);
+    let mut events = Vec::new();
+    let limit = limit as usize;
     loop {
         let page = client.events(&EventQuery { limit: Some(limit - events.len()), ..query.clone() })?;
         events.extend(page.events);

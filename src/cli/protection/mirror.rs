@@ -355,7 +355,8 @@ fn step_down_effect(views: &[MirrorView], detach: bool, discard: bool) -> Option
 
 /// Fails if a completed promotion has left targets or hosts inactive.
 fn check_exported(view: &MirrorView) -> Result<(), CliError> {
-    let (group, exports) = (&view.group, &view.exports);
+    let group = &view.group;
+    let exports = &view.exports;
     if view.role != MirrorRole::Primary || exports.conflicts.is_empty() {
         return Ok(());
     }
@@ -427,7 +428,8 @@ impl Awaited {
     fn complete(&self, client: &Client, group: &str, command: MirrorCommand) -> Result<MirrorView, CliError> {
         use MirrorRole::{Demoting, HandingOver, Primary, Promoting, Replica};
         use MirrorState::{Failed, Initializing, Lagging, Switching};
-        let (mut view, mut active_at) = (client.command_mirror(group, &command)?, Instant::now());
+        let mut view = client.command_mirror(group, &command)?;
+        let mut active_at = Instant::now();
         let mut poll_failure = None;
         loop {
             let is_flowing = matches!(view.state, MirrorState::Ok | Initializing | Lagging | Switching);

@@ -73,7 +73,8 @@ pub(crate) fn run(command: ScheduleCommand, global: &Global) -> Result<(), CliEr
     let client = global.client();
     match command {
         ScheduleCommand::Set { groups, every, retention } => {
-            let (names, retention) = (groups.resolve(&client)?, Retention::from(retention));
+            let names = groups.resolve(&client)?;
+            let retention = Retention::from(retention);
             let reduced: Vec<_> = (client.schedules()?.schedules.iter())
                 .filter(|old| names.contains(&old.group) && is_reduced(&old.retention, &retention))
                 .map(|old| format!("Group {} retains {}.", old.group, old.retention))

@@ -232,7 +232,8 @@ impl NewKeys {
         }
         for (file, path) in self.staged.drain(..) {
             if let Ok((_, staged)) = file.keep() {
-                let (staged, path) = (staged.display(), path.display());
+                let staged = staged.display();
+                let path = path.display();
                 error = error
                     .append(&format!("The key in {staged} may be in effect; if so, rename it to {path}."));
             }

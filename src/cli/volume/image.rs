@@ -89,7 +89,9 @@ impl Export {
         let image = ashlar_image::export(&global.client(), &options, &Terminal::new()?)?;
         output::show(global.output, &image, |image| {
             let [size, data] = [image.size_bytes, image.data_bytes].map(|bytes| Bytes::new(bytes).rounded());
-            let (source, file, format) = (&options.source, options.file.display(), image.format.as_str());
+            let source = &options.source;
+            let file = options.file.display();
+            let format = image.format.as_str();
             format!("exported {source} to {file}: {format}, {size} with {data} of data")
         })
     }

@@ -426,7 +426,8 @@ impl Resize {
         };
         let volume = client.update_volume(&self.volume, &request)?;
         output::show(global.output, &volume, |volume| {
-            let (old, new) = (old.rounded(), Bytes::new(volume.size_bytes).rounded());
+            let old = old.rounded();
+            let new = Bytes::new(volume.size_bytes).rounded();
             format!("resized {} from {old} to {new}{}", volume.name, rounding_note(volume))
         })
     }

@@ -61,7 +61,8 @@ pub(super) fn identify(
     match get("SessionType").unwrap_or("Normal") {
         "Discovery" => {
             let credentials = targets.targets.values().filter_map(|target| target.credentials_of(&initiator));
-            let (credentials, alias) = (credentials.collect(), String::new());
+            let credentials = credentials.collect();
+            let alias = String::new();
             Ok(Identity { initiator, target: None, alias, portal_tag, credentials, authenticates: false })
         }
         "Normal" => {

@@ -71,7 +71,8 @@ impl PortGroup {
 /// target that exports the volume contributes one group per node.
 fn groups<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Vec<PortGroup> {
     let name = command.nexus.name();
-    let (target, portals) = (command.units.target(), command.units.portals());
+    let target = command.units.target();
+    let portals = command.units.portals();
     let mut groups = vec![PortGroup::new(&name.target, target, portals, unit.unit.port_group)];
     groups
         .extend(PortGroup::remote(&name.target, target, unit.unit.port_group).filter(PortGroup::is_reached));
@@ -139,7 +140,8 @@ pub(super) fn set<V: Volume>(
     }
     wanted.retain(|group, state| groups[*group].state != *state);
     let callback = command.units.change_group();
-    let (io, nexus) = (Io::new(command, unit), Arc::clone(command.nexus.state()));
+    let io = Io::new(command, unit);
+    let nexus = Arc::clone(command.nexus.state());
     let shared = Arc::clone(command.nexus.shared());
     Ok(multi_step::step(unit, async move {
         io.permit(Access::Write).await?;

@@ -87,7 +87,8 @@ pub(super) fn start<V: Volume>(
     info: &VolumeInfo,
     data: Data,
 ) -> Result<Step<V>, Failure> {
-    let (entry, cdb) = (command.entry, &command.request.cdb);
+    let entry = command.entry;
+    let cdb = &command.request.cdb;
     let protects = !matches!(entry.code, Code::SynchronizeCache | Code::PreFetch | Code::GetLbaStatus);
     if protects && entry.usage.len() > 6 && cdb.head[1] & 0xE0 != 0 {
         // The units are formatted without protection information.
@@ -161,7 +162,8 @@ impl<V: Volume> Block<'_, V> {
     /// Returns the blocks that `data` covers. If the initiator sent less than the CDB specifies, the range
     /// shrinks to match. A partial block fails the whole command.
     fn covered(&self, data: &Data) -> Result<BlockRange, Failure> {
-        let (bytes, size) = (data.bytes() as u64, self.info.block_size);
+        let bytes = data.bytes() as u64;
+        let size = self.info.block_size;
         if bytes == self.bytes() {
             return Ok(self.range);
         }
@@ -194,7 +196,8 @@ impl<V: Volume> Block<'_, V> {
 
     fn write(&self, data: Data) -> Result<Step<V>, Failure> {
         self.check_transfer_limit()?;
-        let (range, durability) = (self.covered(&data)?, self.durability());
+        let range = self.covered(&data)?;
+        let durability = self.durability();
         if range.blocks() == 0 {
             return Ok(good());
         }
@@ -274,7 +277,9 @@ impl<V: Volume> Block<'_, V> {
     }
 
     fn repeat(&self, data: &Data, how: Repeat) -> Step<V> {
-        let (io, range, block) = (self.io(), self.range, data.gather());
+        let io = self.io();
+        let range = self.range;
+        let block = data.gather();
         multi_step::step(self.unit, async move {
             io.repeat(range, &block, how).await?;
             Ok(Data::None)
@@ -288,7 +293,8 @@ impl<V: Volume> Block<'_, V> {
             _ => return Err(Sense::cdb_bit(1, 2).into()),
         };
         self.check_transfer_limit()?;
-        let (io, range) = (self.io(), self.covered(&data)?);
+        let io = self.io();
+        let range = self.covered(&data)?;
         if range.blocks() == 0 {
             return Ok(good());
         }
@@ -317,7 +323,8 @@ impl<V: Volume> Block<'_, V> {
         if self.range.blocks() == 0 {
             return Ok(good());
         }
-        let (both, half) = (data.gather(), self.bytes() as usize);
+        let both = data.gather();
+        let half = self.bytes() as usize;
         Ok(self.operate(Operation::CompareAndWrite {
             range: self.range,
             expected: both.slice(0, half),
@@ -328,7 +335,9 @@ impl<V: Volume> Block<'_, V> {
 
     fn or_write(&self, data: Data) -> Result<Step<V>, Failure> {
         self.check_transfer_limit()?;
-        let (io, range, durability) = (self.io(), self.covered(&data)?, self.durability());
+        let io = self.io();
+        let range = self.covered(&data)?;
+        let durability = self.durability();
         if range.blocks() == 0 {
             return Ok(good());
         }
@@ -340,7 +349,8 @@ impl<V: Volume> Block<'_, V> {
 
     fn write_same(&self, data: &Data) -> Result<Step<V>, Failure> {
         let flags = self.cdb().head[1];
-        let (anchor, unmap) = (flags & 0x10 != 0, flags & 0x08 != 0);
+        let anchor = flags & 0x10 != 0;
+        let unmap = flags & 0x08 != 0;
         if anchor {
             return Err(Sense::cdb_bit(1, 4).into());
         }
@@ -369,7 +379,8 @@ impl<V: Volume> Block<'_, V> {
             return Err(Sense::cdb(length_field(self.command.entry)).into());
         }
         if ndob || data.pieces().all(|piece| piece.iter().all(|byte| *byte == 0)) {
-            let (range, durability) = (self.range, Durability::Cached);
+            let range = self.range;
+            let durability = Durability::Cached;
             return Ok(self.operate(Operation::WriteZeroes { range, free: unmap, durability }));
         }
         Ok(self.repeat(data, Repeat::Write(Durability::Cached)))

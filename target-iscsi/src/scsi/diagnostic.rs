@@ -14,7 +14,9 @@ const SUPPORTED_PAGES: [u8; 5] = [0x00, 0, 0, 1, 0x00];
 /// not supported.
 pub(super) fn send<V: Volume>(command: &Context<'_, V>, data: &Data) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
-    let (code, self_test, len) = (cdb.head[1] >> 5, cdb.head[1] & 0x04 != 0, usize::from(cdb.u16(3)));
+    let code = cdb.head[1] >> 5;
+    let self_test = cdb.head[1] & 0x04 != 0;
+    let len = usize::from(cdb.u16(3));
     if code != 0 {
         return Err(Sense::cdb_bit(1, 7).into());
     }
@@ -55,7 +57,8 @@ const PROVISIONING: u8 = 0x0C;
 /// Informational Exceptions.
 pub(super) fn log<V: Volume>(command: &Context<'_, V>, space: Option<Space>) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
-    let (page, subpage) = (cdb.head[2] & 0x3F, cdb.head[3]);
+    let page = cdb.head[2] & 0x3F;
+    let subpage = cdb.head[3];
     if cdb.head[1] & 0x01 != 0 {
         // SP: saving parameters is not supported.
         return Err(Sense::cdb_bit(1, 0).into());

@@ -31,7 +31,8 @@ pub(super) fn inquiry<V: Volume>(
     unit: Option<(&MappedUnit<V>, &VolumeInfo)>,
 ) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
-    let (evpd, page) = (cdb.head[1] & 0x01 != 0, cdb.head[2]);
+    let evpd = cdb.head[1] & 0x01 != 0;
+    let page = cdb.head[2];
     if cdb.head[1] & 0x02 != 0 {
         return Err(Sense::cdb_bit(1, 1).into());
     }

@@ -4,7 +4,8 @@
 /// other format.
 #[must_use]
 pub fn decode(lun: u64) -> Option<u16> {
-    let (first, rest) = ((lun >> 48) as u16, lun & 0x0000_FFFF_FFFF_FFFF);
+    let first = (lun >> 48) as u16;
+    let rest = lun & 0x0000_FFFF_FFFF_FFFF;
     let number = match first >> 14 {
         // Only bus 0 exists.
         0b00 => (first <= 0xFF).then_some(first),

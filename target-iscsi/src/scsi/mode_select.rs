@@ -43,8 +43,11 @@ pub(super) fn start<V: Volume>(
     data: &Data,
 ) -> Result<Step<V>, Failure> {
     let control = parse(command, unit, info, data)?;
-    let (io, state, id) = (Io::new(command, unit), Arc::clone(&unit.state), info.id);
-    let (shared, session) = (Arc::clone(command.units.shared()), command.issuer().session);
+    let io = Io::new(command, unit);
+    let state = Arc::clone(&unit.state);
+    let id = info.id;
+    let shared = Arc::clone(command.units.shared());
+    let session = command.issuer().session;
     Ok(multi_step::step(unit, async move {
         io.permit(Access::Write).await?;
         if let Some(control) = control
@@ -124,7 +127,8 @@ fn header(list: &mut List<'_>, long: bool, info: &VolumeInfo) -> Result<(), Fail
 /// Validates the next page. Returns its bytes if it is the Control page.
 fn next_page(list: &mut List<'_>, inputs: PageInputs<'_>) -> Result<Option<Vec<u8>>, Failure> {
     let head = list.take(2)?;
-    let (code, long) = (head[0] & 0x3F, head[0] & 0x40 != 0);
+    let code = head[0] & 0x3F;
+    let long = head[0] & 0x40 != 0;
     let (subpage, len, header) = if long {
         let rest = list.take(2)?;
         (head[1], usize::from(u16::from_be_bytes([rest[0], rest[1]])), 4)
@@ -151,7 +155,8 @@ fn next_page(list: &mut List<'_>, inputs: PageInputs<'_>) -> Result<Option<Vec<u
 
 /// Applies the changeable fields of the Control page. Returns true if any of them changed.
 fn apply(state: &UnitState, control: &[u8]) -> bool {
-    let (d_sense, swp) = (control[2] & D_SENSE != 0, control[4] & SWP != 0);
+    let d_sense = control[2] & D_SENSE != 0;
+    let swp = control[4] & SWP != 0;
     let before = state.descriptor_sense.swap(d_sense, Ordering::Relaxed);
     let protected = state.write_protect.swap(swp, Ordering::Relaxed);
     (before, protected) != (d_sense, swp)

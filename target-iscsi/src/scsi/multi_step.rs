@@ -171,7 +171,8 @@ impl<V: Volume> Io<V> {
             // Copy to the heap, so that no pool buffer is held while the volume allocates one.
             let old: Arc<[u8]> = Arc::from(&self.read_part(range).await?[..]);
             let new: Arc<[u8]> = old.iter().zip(bits).map(|(old, bits)| old | bits).collect();
-            let (expected, data) = (Buf::from_heap(old), Buf::from_heap(new));
+            let expected = Buf::from_heap(old);
+            let data = Buf::from_heap(new);
             let change = Operation::CompareAndWrite { range, expected, data, durability };
             match self.volume.execute(self.issuer, change).await {
                 Ok(_) => return Ok(()),

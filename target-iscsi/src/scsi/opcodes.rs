@@ -16,8 +16,10 @@ const SUPPORTED: u8 = 0x03;
 /// Executes REPORT SUPPORTED OPERATION CODES.
 pub(super) fn commands<V: Volume>(command: &Context<'_, V>, info: &VolumeInfo) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
-    let (timeouts, options) = (cdb.head[2] & 0x80 != 0, cdb.head[2] & 0x07);
-    let (opcode, action) = (cdb.head[3], cdb.u16(4));
+    let timeouts = cdb.head[2] & 0x80 != 0;
+    let options = cdb.head[2] & 0x07;
+    let opcode = cdb.head[3];
+    let action = cdb.u16(4);
     let mut data = match options {
         0 => all(timeouts, info),
         1..=3 => one(find(options, opcode, action, info)?, timeouts),

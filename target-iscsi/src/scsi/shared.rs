@@ -239,10 +239,12 @@ impl Shared {
     /// Other tasks run between slices of the units.
     pub async fn announce(&self, targets: &Targets) {
         let previous = lock(&self.announced).replace(targets);
-        let (mut changed_paths, mut pacer) = (BTreeSet::new(), Pacer::new(SLICE_ITEMS));
+        let mut changed_paths = BTreeSet::new();
+        let mut pacer = Pacer::new(SLICE_ITEMS);
         for Change { name, before, after } in targets.targets.changes_since(&previous.targets) {
             let Some((before, after)) = before.zip(after) else { continue };
-            let (nexuses, is_remapped) = (self.nexuses_of(name), !luns(before).eq(luns(after)));
+            let nexuses = self.nexuses_of(name);
+            let is_remapped = !luns(before).eq(luns(after));
             for (&lun, unit) in &after.units {
                 for what in changes(before, after, lun, is_remapped) {
                     match what {

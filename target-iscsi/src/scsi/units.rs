@@ -280,7 +280,8 @@ impl<V: Volume> Units<V> {
         unit: &MappedUnit<V>,
         info: &VolumeInfo,
     ) -> Result<(), Failure> {
-        let (nexus, entry) = (command.nexus, command.entry);
+        let nexus = command.nexus;
+        let entry = command.entry;
         if nexus.state.any()
             && entry.reports_unit_attentions()
             && let Some(what) = nexus.state.take(info.id)

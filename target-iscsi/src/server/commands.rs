@@ -135,7 +135,8 @@ impl<V: Volume> Commands<V> {
     ) {
         let units = self.export.units.borrow();
         let request = link.session.request(id);
-        let (at, wanted) = (usize::from(id.0), units.wanted_bytes(request));
+        let at = usize::from(id.0);
+        let wanted = units.wanted_bytes(request);
         if self.addressed.len() <= at {
             self.addressed.resize(at + 1, None);
         }

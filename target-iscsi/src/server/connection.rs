@@ -79,8 +79,10 @@ where
 {
     let env = server.inner.env.clone();
     let NewConnection { id, stream, permit, inbox } = new;
-    let (peer, local) = (stream.peer_addr(), stream.local_addr());
-    let (limits, targets) = (&server.inner.limits, server.inner.exports.targets());
+    let peer = stream.peer_addr();
+    let local = stream.local_addr();
+    let limits = &server.inner.limits;
+    let targets = server.inner.exports.targets();
     let buffers = env.buffers().for_owner(BufOwner::for_address(peer.ip()));
     let first_bursts = &server.inner.first_bursts;
     let session = Session::new(limits, targets, local, buffers, first_bursts, &env, env.now());
@@ -262,7 +264,8 @@ where
                 }
                 (Event::LoginFailed(failure), _) => {
                     let LoginFailure { initiator: host, target, reason } = *failure;
-                    let (peer, local) = (self.peer, self.local);
+                    let peer = self.peer;
+                    let local = self.local;
                     self.server.inner.dispatcher.report_rejection(&Rejection {
                         host,
                         target,
@@ -410,7 +413,8 @@ where
             return self.complete_management(tag, now);
         }
         let copies = Arc::clone(&commands.nexus.shared().copies);
-        let (issuer, inbox) = (commands.nexus.issuer(), Rc::clone(&self.inbox));
+        let issuer = commands.nexus.issuer();
+        let inbox = Rc::clone(&self.inbox);
         self.server.inner.env.spawn(async move {
             copies.stop(|owner| volumes.iter().any(|volume| volume.info().id == owner.unit)).await;
             reservation::reset(volumes, issuer).await;

@@ -84,7 +84,8 @@ impl<V: Volume> Exports<V> {
     /// The units of a target are opened in slices, and then take effect together.
     pub async fn update(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
         let portals: Arc<[Portal]> = targets.portals.clone().into();
-        let (before, mut outdated) = (self.targets.get(), self.incomplete.take());
+        let before = self.targets.get();
+        let mut outdated = self.incomplete.take();
         outdated.extend(targets.targets.changes_since(&before.targets).map(|it| it.name.to_owned()));
         if targets.portals != before.portals {
             outdated.extend(targets.targets.keys().cloned());
@@ -98,7 +99,8 @@ impl<V: Volume> Exports<V> {
                 self.by_name.borrow_mut().remove(&name);
                 continue;
             };
-            let (mut units, mut counts) = (BTreeMap::new(), BTreeMap::new());
+            let mut units = BTreeMap::new();
+            let mut counts = BTreeMap::new();
             for (&lun, unit) in &target.units {
                 pacer.step().await;
                 counts.insert(lun, self.stats.counter(unit.volume.id));

@@ -281,7 +281,9 @@ impl Registry {
             return Err(LoginStatus::ServiceUnavailable);
         }
         let others = self.sessions.values().filter(|entry| !entry.is_replaced_by(established));
-        let (mut all, mut own, mut discovery) = (self.pending.len() as u32, 0, 0);
+        let mut all = self.pending.len() as u32;
+        let mut own = 0;
+        let mut discovery = 0;
         let project = self.project_of(established);
         let mut of_project = self.pending.iter().filter(|(_, it)| self.project_of(it) == project).count();
         for entry in others {

@@ -47,7 +47,8 @@ impl Session {
         };
         let task = self.tasks.get(id);
         assert!(matches!(task.state, State::Arrived), "a command must be admitted only once");
-        let (out_bytes, unsolicited) = (task.request.out_bytes, task.unsolicited);
+        let out_bytes = task.request.out_bytes;
+        let unsolicited = task.unsolicited;
         let first_end = if unsolicited { self.first_burst(out_bytes) } else { immediate };
         let take = wanted.min(out_bytes);
         let task = self.tasks.get_mut(id);
@@ -69,11 +70,13 @@ impl Session {
 
     /// Allocates buffers for a command's immediate and unsolicited data, and resumes receiving.
     fn allocate_first_burst(&mut self, id: TaskId, now: Instant) {
-        let (others, unsolicited_bytes) = (self.incoming_bytes, self.unsolicited_bytes);
+        let others = self.incoming_bytes;
+        let unsolicited_bytes = self.unsolicited_bytes;
         let may_pause = others == 0 && !self.probes.awaits_response();
         let is_enabled = self.is_enabled(id, self.task_order());
         let Some(incoming) = self.tasks.incoming(id) else { return };
-        let (take, first) = (incoming.take as usize, incoming.take.min(incoming.burst_end) as usize);
+        let take = incoming.take as usize;
+        let first = incoming.take.min(incoming.burst_end) as usize;
         let eager = is_enabled && take > first && others + take <= EAGER_BYTES_MAX && self.waiting.is_empty();
         if unsolicited_bytes > 0 && unsolicited_bytes + first > UNSOLICITED_BYTES_MAX {
             incoming.waited_for_buffer = true;
@@ -183,7 +186,8 @@ impl Session {
     pub(super) fn send_r2ts(&mut self, now: Instant) {
         while let Some(id) = self.next_waiting() {
             let Some(incoming) = self.tasks.incoming(id) else { return };
-            let (take, held) = (incoming.take as usize, incoming.buffer.len());
+            let take = incoming.take as usize;
+            let held = incoming.buffer.len();
             if held < take {
                 let Some(whole) = DataOutBuffer::try_new(&self.buffers, take) else {
                     self.timeouts.awaiting_buffer_since.get_or_insert(now);
@@ -219,7 +223,8 @@ impl Session {
     fn replace_buffer(&mut self, id: TaskId, mut whole: DataOutBuffer) {
         let Some(incoming) = self.tasks.incoming(id) else { return };
         let old = std::mem::take(&mut incoming.buffer);
-        let (held, at) = (old.len(), incoming.at as usize);
+        let held = old.len();
+        let at = incoming.at as usize;
         whole.copy_from(old, at);
         incoming.buffer = whole;
         let grown = incoming.buffer.len();
@@ -244,7 +249,8 @@ impl Session {
 
     /// Sends as many R2Ts as MaxOutstandingR2T allows. The command must have buffers for its entire transfer.
     fn solicit(&mut self, id: TaskId, now: Instant) {
-        let (lun, tag) = (self.tasks.get(id).request.lun, self.tasks.tag(id));
+        let lun = self.tasks.get(id).request.lun;
+        let tag = self.tasks.tag(id);
         let Parameters { burst_bytes, r2ts, .. } = self.parameters;
         while let Some(incoming) = self.tasks.incoming(id).filter(|incoming| incoming.may_solicit(r2ts)) {
             let Solicitation { ttt, number, offset, bytes } = incoming.solicit(id.0, burst_bytes);

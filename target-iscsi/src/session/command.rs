@@ -32,8 +32,10 @@ impl Session {
             AhsError::Malformed => RejectReason::InvalidField,
             AhsError::Unsupported => RejectReason::NotSupported,
         })?;
-        let (reads, writes) = (pdu.flags & ScsiCommand::READ != 0, pdu.flags & ScsiCommand::WRITE != 0);
-        let (expected, continues) = (pdu.expected_bytes.get(), pdu.flags & FINAL == 0);
+        let reads = pdu.flags & ScsiCommand::READ != 0;
+        let writes = pdu.flags & ScsiCommand::WRITE != 0;
+        let expected = pdu.expected_bytes.get();
+        let continues = pdu.flags & FINAL == 0;
         let tag = pdu.itt.get();
         // Only a write may be followed by Data-Out PDUs.
         if tag == NO_TAG || reads && writes || expected > 0 && !reads && !writes || continues && !writes {

@@ -41,7 +41,8 @@ impl Session {
     }
 
     fn task_of(&self, pdu: &DataOut) -> Option<TaskId> {
-        let (tag, ttt) = (pdu.itt.get(), pdu.ttt.get());
+        let tag = pdu.itt.get();
+        let ttt = pdu.ttt.get();
         let id = if ttt == NO_TAG { self.tasks.find(tag) } else { self.tasks.at((ttt >> 16) as u16, tag) };
         // An invalid target transfer tag for an existing task must fail that task.
         let id = id.or_else(|| self.tasks.find(tag))?;

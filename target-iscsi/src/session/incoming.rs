@@ -120,7 +120,8 @@ impl Incoming {
         let offset = if first { self.at } else { self.solicited_end };
         let bytes = burst_bytes.min(self.take - offset);
         assert!(bytes > 0, "an R2T must request at least one byte");
-        let (number, ttt) = (self.r2t_sn, tag(slot, self.r2t_sn));
+        let number = self.r2t_sn;
+        let ttt = tag(slot, self.r2t_sn);
         self.r2t_sn += 1;
         self.solicited_end = offset + bytes;
         if first {

@@ -346,7 +346,8 @@ impl Session {
     fn end(&mut self, id: TaskId, completion: Completion, now: Instant) {
         let tag = self.tasks.tag(id);
         let task = self.tasks.get(id);
-        let (aborted, in_bytes) = (task.aborted, task.request.in_bytes);
+        let aborted = task.aborted;
+        let in_bytes = task.request.in_bytes;
         let r2ts = if let State::Incoming(incoming) = &task.state { incoming.r2t_sn } else { task.r2ts };
         let (needed, expected) = match task.request.out_bytes {
             0 if task.wanted > 0 && completion.data.is_none() => (task.wanted, in_bytes),

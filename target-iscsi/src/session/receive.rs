@@ -184,7 +184,8 @@ impl Session {
                 return true;
             }
         }
-        let (data, crc) = (self.staging.front(n), self.has_data_digest());
+        let data = self.staging.front(n);
+        let crc = self.has_data_digest();
         if let Sink::Collect { keep } = sink {
             let free = (keep as usize).saturating_sub(self.collected.len());
             // architecture: allows extend_from_slice, because this is text or ping data
@@ -281,7 +282,8 @@ impl Session {
             self.note_partial(now);
             return false;
         }
-        let (staged, len) = (self.staging.front(head + digest), header.length.data_bytes());
+        let staged = self.staging.front(head + digest);
+        let len = header.length.data_bytes();
         if digest > 0 && staged[head..] != crc32c(&staged[..head]).to_le_bytes() {
             self.close(Closed::ProtocolError, now);
             return true;

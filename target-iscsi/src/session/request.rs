@@ -130,7 +130,8 @@ impl Session {
     }
 
     fn push_logout(&mut self, tag: u32, response: u8, now: Instant) {
-        let (wait, retain) = (self.parameters.time_to_wait, self.parameters.time_to_retain);
+        let wait = self.parameters.time_to_wait;
+        let retain = self.parameters.time_to_retain;
         self.push(Reply::Logout { tag, response, wait, retain }, now);
     }
 

@@ -43,7 +43,8 @@ impl Session {
         if !self.in_window(pdu.cmd_sn.get()) {
             return;
         }
-        let (tag, lun) = (pdu.itt.get(), pdu.lun.get());
+        let tag = pdu.itt.get();
+        let lun = pdu.lun.get();
         if self.drains.len() >= TASK_MANAGEMENT_MAX {
             return self.reject_numbered(pdu.cmd_sn.get(), RejectReason::ImmediateRejected, now);
         }
@@ -70,7 +71,8 @@ impl Session {
     }
 
     fn abort_task(&mut self, pdu: &TaskManagement, now: Instant) {
-        let (tag, referenced) = (pdu.itt.get(), pdu.referenced_tag.get());
+        let tag = pdu.itt.get();
+        let referenced = pdu.referenced_tag.get();
         if let Some(id) = self.tasks.find(referenced).filter(|_| referenced != tag) {
             self.abort(tag, Some(TmfStatus::Complete), vec![id], now);
             if self.tasks.find(referenced) == Some(id) {

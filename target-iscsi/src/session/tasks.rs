@@ -129,7 +129,8 @@ impl Tasks {
     /// Frees the slot and returns the task's last state.
     pub fn release(&mut self, id: TaskId) -> State {
         let task = self.get_mut(id);
-        let (immediate, ordered) = (task.immediate, task.request.attribute == Attribute::Ordered);
+        let immediate = task.immediate;
+        let ordered = task.request.attribute == Attribute::Ordered;
         let state = std::mem::replace(&mut task.state, State::Free);
         assert!(!matches!(state, State::Free), "a task must be released only once");
         self.immediate -= u16::from(immediate);

@@ -74,8 +74,10 @@ impl Texts {
     /// Processes a Text Request. Returns the response's target transfer tag, flags and text, or a reject
     /// reason.
     pub fn take(&mut self, pdu: &Text, data: &[u8]) -> Result<(u32, u8, Vec<u8>), RejectReason> {
-        let (tag, ttt) = (pdu.itt.get(), pdu.ttt.get());
-        let (ends, continues) = (pdu.flags & FINAL != 0, pdu.flags & CONTINUE != 0);
+        let tag = pdu.itt.get();
+        let ttt = pdu.ttt.get();
+        let ends = pdu.flags & FINAL != 0;
+        let continues = pdu.flags & CONTINUE != 0;
         if tag == NO_TAG || ends && continues || continues && data.is_empty() {
             return Err(RejectReason::ProtocolError);
         }
@@ -116,7 +118,8 @@ impl Texts {
         if response.text.len() <= TEXT_BYTES_MAX {
             return (NO_TAG, FINAL, response.text);
         }
-        let (part, ttt) = (response.text.drain(..TEXT_BYTES_MAX).collect(), self.next_ttt());
+        let part = response.text.drain(..TEXT_BYTES_MAX).collect();
+        let ttt = self.next_ttt();
         self.state = State::Responding { tag, ttt, response };
         (ttt, CONTINUE, part)
     }

@@ -95,7 +95,8 @@ fn base64(digits: &str, max: usize) -> Option<Vec<u8>> {
         return None;
     }
     let mut bytes = Vec::with_capacity(digits.len() / 4 * 3);
-    let (mut bits, mut count) = (0_u32, 0);
+    let mut bits = 0_u32;
+    let mut count = 0;
     for digit in body.bytes() {
         bits = bits << 6 | u32::from(sextet(digit)?);
         count += 6;

@@ -224,8 +224,9 @@ impl Authenticator {
         let Ok(value) = output.0 else { return self.fail(Explanation::PAYLOAD) };
         match std::mem::take(&mut self.state) {
             State::Generating(parameters) => {
-                let (hash, group, challenge) =
-                    (parameters.hash, parameters.group, parameters.challenge.clone());
+                let hash = parameters.hash;
+                let group = parameters.group;
+                let challenge = parameters.challenge.clone();
                 let message = Message::Challenge { hash, group, challenge, public_value: value.to_vec() };
                 self.state = State::ChallengeReady(parameters, message);
                 Step::Continue

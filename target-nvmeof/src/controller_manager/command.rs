@@ -33,7 +33,8 @@ impl ControllerManager {
     /// The caller measures that namespace and calls [`Self::set_allocated_blocks`] before [`Self::command`].
     #[must_use]
     pub fn needs_usage(&self, connection: ConnectionId, sqe: &Sqe) -> Option<(&str, u32)> {
-        let (key, nsid) = (self.queues.get(&connection).filter(|_| reports_usage(sqe))?.key, sqe.nsid.get());
+        let key = self.queues.get(&connection).filter(|_| reports_usage(sqe))?.key;
+        let nsid = sqe.nsid.get();
         let is_thin = self.active_namespace(key, nsid).ok()?.volume.thin;
         is_thin.then_some((self.controller(key).subsystem.as_str(), nsid))
     }

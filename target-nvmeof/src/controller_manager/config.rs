@@ -41,7 +41,8 @@ fn difference(before: &Subsystem, after: &Subsystem) -> SubsystemDiff {
     }
     let (old, new): (BTreeMap<_, _>, BTreeMap<_, _>) =
         (ana::active_namespaces(before).collect(), ana::active_namespaces(after).collect());
-    let (old_groups, new_groups) = (ana::groups(before), ana::groups(after));
+    let old_groups = ana::groups(before);
+    let new_groups = ana::groups(after);
     SubsystemDiff {
         namespaces: changed_keys(&old, &new),
         removed: old.keys().filter(|nsid| !new.contains_key(nsid)).copied().collect(),

@@ -193,7 +193,8 @@ impl ControllerManager {
         if request.subsystem == DISCOVERY_NQN && endpoints.fabric == Fabric::Rdma {
             self.make_room_for_rdma_discovery(now)?;
         }
-        let (command, qid) = (request.command, request.command.queue_id.get());
+        let command = request.command;
+        let qid = request.command.queue_id.get();
         let cntlid = if qid == 0 {
             self.allocate_cntlid(request.subsystem).ok_or(Status::CONNECT_BUSY)?
         } else {
@@ -281,7 +282,8 @@ impl ControllerManager {
     }
 
     fn check_access(&self, request: &Request<'_>, endpoints: &Endpoints) -> Result<(), ConnectError> {
-        let (fabric, local) = (endpoints.fabric, endpoints.local);
+        let fabric = endpoints.fabric;
+        let local = endpoints.local;
         if request.subsystem == DISCOVERY_NQN {
             return Ok(());
         }
@@ -448,7 +450,9 @@ impl ControllerManager {
     /// Allocates a CNTLID of `subsystem`. IDs are assigned round-robin, so that a released ID is not reused soon. If none is
     /// unused, an unauthenticated connection is closed to release one.
     fn allocate_cntlid(&mut self, subsystem: &str) -> Option<u16> {
-        let (min, max, next) = (self.config.cntlid_min, self.config.cntlid_max, self.cntlid_next);
+        let min = self.config.cntlid_min;
+        let max = self.config.cntlid_max;
+        let next = self.cntlid_next;
         let is_unused = |id: &u16| {
             self.cntlids.get(subsystem, *id).is_none() && !self.authentications.is_reserved(subsystem, *id)
         };

@@ -112,7 +112,9 @@ fn records_of<'a>(
     subsystems: impl Iterator<Item = (&'a String, &'a Subsystem)>,
     controller: &Controller,
 ) -> Vec<Record<'a>> {
-    let (host_nqn, fabric, local) = (controller.host_nqn.as_str(), controller.fabric, controller.local);
+    let host_nqn = controller.host_nqn.as_str();
+    let fabric = controller.fabric;
+    let local = controller.local;
     let ports = || targets.ports.iter().filter(move |port| port.fabric == fabric);
     let reachable: Vec<_> = ports()
         .filter_map(|port| address_for(port, port.listen, local).map(|address| (port, address)))
@@ -183,7 +185,8 @@ fn address_for(port: &Port, listen: SocketAddr, local: SocketAddr) -> Option<Soc
     if let Some(advertised) = port.advertise {
         return Some(advertised);
     }
-    let (listen, local) = (canonical(listen), canonical(local));
+    let listen = canonical(listen);
+    let local = canonical(local);
     if listen.ip().is_unspecified() {
         // A wildcard address serves only its own address family, unless the host has just connected through
         // it.

@@ -103,7 +103,8 @@ pub(super) fn known_features(volatile_cache: bool) -> impl Iterator<Item = u8> {
 /// Returns true if THSEL selects the under-temperature threshold. Fails with Invalid Field in Command for a
 /// reserved THSEL or an individual sensor: only the composite temperature exists.
 fn is_under_temperature(cdw11: u32) -> Result<bool, Status> {
-    let (sensor, kind) = (cdw11 >> 16 & 0xF, cdw11 >> 20 & 3);
+    let sensor = cdw11 >> 16 & 0xF;
+    let kind = cdw11 >> 20 & 3;
     if !matches!(sensor, 0 | 0xF) || kind > 1 {
         return Err(Status::INVALID_FIELD);
     }
@@ -226,7 +227,8 @@ impl ControllerManager {
     }
 
     fn set_queues(&mut self, key: ControllerKey, value: u32) -> Outcome {
-        let (submission, completion) = (value as u16, (value >> 16) as u16);
+        let submission = value as u16;
+        let completion = (value >> 16) as u16;
         if submission == u16::MAX || completion == u16::MAX {
             return Err(Status::INVALID_FIELD);
         }

@@ -65,7 +65,8 @@ impl ControllerManager {
         now: Instant,
     ) -> Result<Window, Status> {
         // `data_transfer` has bounded the length by MDTS.
-        let (offset, bytes) = (command.offset, command.bytes as u32);
+        let offset = command.offset;
+        let bytes = command.bytes as u32;
         if command.lid == lid::DISCOVERY {
             let records = discovery::records(&self.targets, controller);
             let page_bytes = discovery::log_bytes(records.len());

@@ -407,7 +407,8 @@ impl ControllerManager {
     /// Closes the controller's I/O queues without terminating the controller.
     fn close_io_queues(&mut self, key: ControllerKey) {
         let controller = self.controller_mut(key);
-        let (admin, io) = (controller.admin, std::mem::take(&mut controller.io));
+        let admin = controller.admin;
+        let io = std::mem::take(&mut controller.io);
         for connection in io.into_values() {
             self.queues.remove(&connection);
             self.draining.insert(connection, admin);

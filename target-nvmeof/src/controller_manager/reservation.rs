@@ -166,7 +166,9 @@ impl ControllerManager {
         if controller.pending_reservations.insert(cid, what).is_some() {
             return Err(Status::COMMAND_ID_CONFLICT);
         }
-        let (connection, host, session) = (controller.admin, controller.host, controller.session);
+        let connection = controller.admin;
+        let host = controller.host;
+        let session = controller.session;
         let action = match what {
             Persistence::Get => ReservationAction::Report,
             Persistence::Set => ReservationAction::SetPersist(sqe.cdw11.get() & 1 != 0),

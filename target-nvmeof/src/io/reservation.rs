@@ -54,7 +54,8 @@ pub fn action(sqe: &Sqe, data: Option<&[u8]>) -> Result<ReservationAction, Statu
     let data = data.ok_or(Status::INTERNAL_ERROR)?;
     let (key, rest) = U64::read_from_prefix(data).map_err(|_| Status::DATA_SGL_LENGTH_INVALID)?;
     let second = U64::read_from_prefix(rest).map(|(key, _)| key.get()).unwrap_or_default();
-    let (key, sub) = (key.get(), dword & 7);
+    let key = key.get();
+    let sub = dword & 7;
     match sqe.opcode {
         io::RESERVATION_REGISTER => register(sub, key, second, ignore_key, dword >> 30),
         _ if ignore_key => Err(Status::INVALID_FIELD),

@@ -427,7 +427,8 @@ where
             }
             Err((error, data)) => {
                 let (host, target) = controller_manager::parse_nqns(&data);
-                let (peer, local) = (self.peer, self.local);
+                let peer = self.peer;
+                let local = self.local;
                 let tls_error = self.server.inner.handshakes.check(&host, &target, self.tls.as_deref()).err();
                 let tls_error = tls_error.filter(|_| error.status == Status::CONNECT_HOST);
                 self.closing |= tls_error.is_some();
@@ -466,8 +467,11 @@ where
     }
 
     fn report_rejection(&self, queue: &ConnectedQueue, reason: &'static str) {
-        let (host, target) = (queue.host_nqn.clone(), queue.subsystem.clone());
-        let (peer, local, is_rdma) = (self.peer, self.local, T::FABRIC == Fabric::Rdma);
+        let host = queue.host_nqn.clone();
+        let target = queue.subsystem.clone();
+        let peer = self.peer;
+        let local = self.local;
+        let is_rdma = T::FABRIC == Fabric::Rdma;
         self.server.inner.dispatcher.report_rejection(&Rejection {
             host,
             target,

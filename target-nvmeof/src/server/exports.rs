@@ -60,7 +60,8 @@ impl<V: Volume> Exports<V> {
     ///
     /// The namespaces of a subsystem are opened in slices, and then take effect together.
     pub async fn update(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
-        let (before, mut outdated) = (self.targets.replace(Arc::clone(targets)), self.incomplete.take());
+        let before = self.targets.replace(Arc::clone(targets));
+        let mut outdated = self.incomplete.take();
         outdated.extend(targets.subsystems.changes_since(&before.subsystems).map(|it| it.name.to_owned()));
         let mut pacer = Pacer::new(SLICE_VOLUMES);
         for nqn in outdated {
@@ -75,7 +76,8 @@ impl<V: Volume> Exports<V> {
                 let Some(volume) = open(namespace.volume.id) else { continue };
                 let ana = subsystem.ana_groups.get(&namespace.ana_group).copied();
                 let counter = self.stats.counter(namespace.volume.id);
-                let (ana, read_only) = (ana.unwrap_or(AnaState::Optimized), namespace.volume.read_only);
+                let ana = ana.unwrap_or(AnaState::Optimized);
+                let read_only = namespace.volume.read_only;
                 by_id.insert(nsid, Export { volume, counter, ana, read_only });
             }
             if by_id.len() < subsystem.namespaces.len() {

@@ -94,7 +94,9 @@ impl<V: Volume> IoQueue<V> {
     ) -> Self {
         let entries = usize::from(connected.queue_entries);
         let initiator = InitiatorKey::from_name(&connected.host_nqn);
-        let (host, session, queue) = (connected.host, connected.session, connected.qid);
+        let host = connected.host;
+        let session = connected.session;
+        let queue = connected.qid;
         let issuer = Issuer { queue, initiator, owner, ..Issuer::new(host, session) };
         liveness.queue.get_or_init(|| Arc::clone(&connected));
         Self {
@@ -334,7 +336,8 @@ impl<V: Volume> IoQueue<V> {
             return;
         }
         // The outcome is large, so it is not returned through the closure and its results.
-        let (sqe, mut outcome) = (link.transport.sqe(slot), None);
+        let sqe = link.transport.sqe(slot);
+        let mut outcome = None;
         let result = self.namespaces.with(sqe.nsid.get(), |export| {
             let info = self.info_for(slot, &export.volume)?;
             let operation = self.force_fua_if_uncached(operation(sqe, &info, data)?);

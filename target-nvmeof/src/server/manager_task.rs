@@ -104,7 +104,8 @@ where
     /// Finds out whether the host still used `session` at some moment after this call. A host that submits no
     /// Asynchronous Event Requests cannot prove that. Only the reactor of the controller manager knows any session.
     pub async fn confirm(&self, session: u64) -> Confirmation {
-        let (env, mut ticket) = (&self.inner.env, None);
+        let env = &self.inner.env;
+        let mut ticket = None;
         self.with_manager(|manager, now| ticket = manager.confirm(session, now));
         let (Some(task), Some(ticket)) = (&self.inner.manager, ticket) else { return Confirmation::Ended };
         confirmation::outcome(env, &task.confirmations, || task.manager.borrow().confirmation(ticket)).await
@@ -137,7 +138,8 @@ where
 
     /// Runs `job` on the worker and passes the result to the controller manager.
     fn compute(&self, task: &ManagerTask, connection: ConnectionId, job: Job) {
-        let (server, output) = (self.clone(), task.worker.borrow().run(job));
+        let server = self.clone();
+        let output = task.worker.borrow().run(job);
         self.inner.env.spawn(async move {
             let output = output.await;
             server.with_manager(|manager, _| manager.job_finished(connection, output));

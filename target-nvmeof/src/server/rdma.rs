@@ -85,7 +85,9 @@ where
 
     /// Assigns a connection request to a reactor, or rejects it.
     fn admit_rdma(&self, request: ConnectRequest) {
-        let (dispatcher, peer, local) = (&self.inner.dispatcher, request.peer, request.local);
+        let dispatcher = &self.inner.dispatcher;
+        let peer = request.peer;
+        let local = request.local;
         let error = match negotiate(&request.private_data, request.read_depth, &self.inner.limits) {
             Ok(setup) => match dispatcher.admit(peer, local, true) {
                 Some((to, permit)) if to == dispatcher.local_id() => {
@@ -107,7 +109,9 @@ where
     }
 
     fn report_cm_error(&self, peer: SocketAddr, local: SocketAddr, error: CmError) {
-        let (host, target, reason) = (String::new(), String::new(), error.reason());
+        let host = String::new();
+        let target = String::new();
+        let reason = error.reason();
         self.inner.dispatcher.report_rejection(&Rejection {
             host,
             target,
@@ -124,7 +128,8 @@ where
         if dispatcher.is_accepting() {
             let ends = Ends { peer: request.peer, local: request.local, tls: None };
             let new = dispatcher.register(ends, permit);
-            let (server, id) = (self.clone(), new.id);
+            let server = self.clone();
+            let id = new.id;
             self.inner.env.spawn(async move {
                 server.serve_rdma(new, request, setup).await;
                 server.inner.dispatcher.remove(id);
@@ -134,7 +139,9 @@ where
 
     /// Accepts a connection, and serves it until it ends.
     async fn serve_rdma(&self, new: NewConnection<Ends, Reply>, request: ConnectRequest, setup: Setup) {
-        let (env, peer, local) = (&self.inner.env, request.peer, request.local);
+        let env = &self.inner.env;
+        let peer = request.peer;
+        let local = request.local;
         let Some(rdma) = env.rdma() else { return };
         let queue_pair = match rdma.accept_rdma(request, setup.clone()).await {
             Ok(queue_pair) => queue_pair,
@@ -242,7 +249,8 @@ impl Link {
 
     /// Polls for the buffers that the transport is waiting for. Returns true if at least one was supplied.
     fn supply_buffers(&mut self, cx: &mut Context<'_>, now: Instant, transport: &mut RdmaTransport) -> bool {
-        let (queue_pair, mut supplied) = (&*self.queue_pair, false);
+        let queue_pair = &*self.queue_pair;
+        let mut supplied = false;
         loop {
             let ready = transport.try_allocate();
             let Some(buf) = ready.or_else(|| self.allocation.poll(cx, transport.buffer_request())) else {

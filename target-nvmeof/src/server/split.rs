@@ -130,7 +130,8 @@ fn coalesce(
     others: &mut Peekable<impl Iterator<Item = BlockRange>>,
     step: u64,
 ) -> Box<[BlockRange]> {
-    let (mut part, mut blocks) = (vec![first], first.blocks());
+    let mut part = vec![first];
+    let mut blocks = first.blocks();
     while let Some(next) = others.next_if(|next| blocks + next.blocks() <= step) {
         blocks += next.blocks();
         part.push(next);

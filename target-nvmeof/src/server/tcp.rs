@@ -31,10 +31,12 @@ where
 {
     let env = server.inner.env.clone();
     let NewConnection { id, stream, permit, inbox } = new;
-    let (peer, local) = (stream.peer_addr(), stream.local_addr());
+    let peer = stream.peer_addr();
+    let local = stream.local_addr();
     let buffers = env.buffers().for_owner(BufOwner::for_address(peer.ip()));
     let mut transport = Transport::new(&server.inner.limits, buffers, env.now());
-    let (dispatcher, mut channel) = (&server.inner.dispatcher, Channel::new(stream));
+    let dispatcher = &server.inner.dispatcher;
+    let mut channel = Channel::new(stream);
     let tls = match server.inner.handshakes.open(&env, &mut channel, &mut transport, &inbox).await {
         Opening::Plain => None,
         Opening::Secured(peer) => {

@@ -46,7 +46,8 @@ where
     /// Measures `volume`, then has the controller manager execute the Identify command `sqe`.
     pub(super) async fn measure_and_identify(self, volume: V, connection: ConnectionId, sqe: Box<Sqe>) {
         let Some(task) = &self.inner.manager else { return };
-        let (env, id) = (&self.inner.env, volume.info().id);
+        let env = &self.inner.env;
+        let id = volume.info().id;
         let record = |usage: Result<Outcome, VolumeError>| {
             if let Ok(Outcome::Usage { allocated_blocks }) = usage {
                 self.with_manager(|manager, _| manager.set_allocated_blocks(id, allocated_blocks));

@@ -222,7 +222,8 @@ impl Transport {
         let State::Receiving { buf, received, digest_ok } = &entry.state else {
             unreachable!("data arrives only for a command in state Receiving")
         };
-        let (len, digest_ok) = (buf.len() as u32, *digest_ok);
+        let len = buf.len() as u32;
+        let digest_ok = *digest_ok;
         if *received < len {
             return None;
         }
@@ -391,7 +392,8 @@ impl Transport {
     /// multiple of 4 and lie beyond the header and header digest.
     fn data_range(&self, header: &Header, hlen: usize) -> Result<(usize, u32), ProtocolViolation> {
         let digest = if self.header_digest { DIGEST_BYTES } else { 0 };
-        let (plen, first) = (header.plen.get() as usize, hlen + digest);
+        let plen = header.plen.get() as usize;
+        let first = hlen + digest;
         if plen < first {
             return Err(invalid_field(4));
         }
@@ -440,7 +442,8 @@ impl Transport {
         self.timeouts.pdu_since = None;
         match arrived {
             Ok(slot) => {
-                let (at, len) = (pdo, data_len as usize);
+                let at = pdo;
+                let len = data_len as usize;
                 self.receive = Receive::Capsule { slot, at, len, plen, wants_buffer: false };
                 Ok(Step::Event(Event::Command(slot)))
             }

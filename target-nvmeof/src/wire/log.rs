@@ -52,7 +52,8 @@ impl Sqe {
     /// Interprets the command as a Get Log Page.
     #[must_use]
     pub fn as_get_log_page(&self) -> GetLogPage {
-        let (cdw10, cdw14) = (self.cdw10.get(), self.cdw14.get());
+        let cdw10 = self.cdw10.get();
+        let cdw14 = self.cdw14.get();
         let dwords = u64::from(cdw10 >> 16) | u64::from(self.cdw11.get() & 0xFFFF) << 16;
         GetLogPage {
             lid: cdw10 as u8,

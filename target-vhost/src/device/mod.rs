@@ -247,7 +247,8 @@ impl<E: Ipc, V: Volume, F: Future<Output = (Request, Status)>> Device<E, V, F> {
         if let Some(status) = request.try_execute(&self.connection) {
             return self.complete(request, status);
         }
-        let (execute, connection) = (self.execute, Rc::clone(&self.connection));
+        let execute = self.execute;
+        let connection = Rc::clone(&self.connection);
         let id = self.requests.insert_with(|| execute(request, connection));
         if let Poll::Ready((request, status)) = self.requests.poll_one(id, cx) {
             self.complete(request, status);
@@ -266,7 +267,8 @@ impl<E: Ipc, V: Volume, F: Future<Output = (Request, Status)>> Device<E, V, F> {
         }
         let data_bytes = if status == Status::Ok { request.data_bytes() } else { 0 };
         let Request { queue: index, head, chain, command } = request;
-        let (counts, mut written_bytes) = (&mut self.counts, 1);
+        let counts = &mut self.counts;
+        let mut written_bytes = 1;
         match command {
             Ok(Command::Read(_)) => {
                 counts.reads += 1;

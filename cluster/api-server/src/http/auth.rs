@@ -510,8 +510,8 @@ pub fn authorize_mirror_end(role: Role, side: MirrorRole, what: &str) -> Result<
 pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request, next: Next) -> Response {
     let source = request.extensions().get::<Transport>().and_then(|transport| transport.source);
     let route = request.extensions().get::<MatchedPath>().cloned();
-    let (token, what) =
-        (bearer_token(request.headers()), format!("{} {}", request.method(), request.uri().path()));
+    let token = bearer_token(request.headers());
+    let what = format!("{} {}", request.method(), request.uri().path());
     // The log gets the route, because the path is the client's text and may contain a secret.
     let record = |reason: &'static str, cause: &str| {
         let route = route.as_ref().map_or("an unknown path", MatchedPath::as_str);
@@ -535,8 +535,10 @@ pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request
     };
     // The event log has no addresses. This line precedes those of the request's events.
     if !request.method().is_safe() {
-        let (source, route) = (source.map(|it| it.to_string()), route.as_ref().map(MatchedPath::as_str));
-        let (actor, method) = (actor.0.as_str(), request.method().as_str());
+        let source = source.map(|it| it.to_string());
+        let route = route.as_ref().map(MatchedPath::as_str);
+        let actor = actor.0.as_str();
+        let method = request.method().as_str();
         tracing::info!(target: AUDIT_TARGET, actor, source = source.as_deref(), method, route, "request");
     }
     request.extensions_mut().insert(actor);
@@ -629,7 +631,8 @@ fn check(keyring: &Keyring, request: &Request) -> Result<Option<(Role, Actor, Te
         return Err(error(reason.code, &reason.cause).hint(reason.hint));
     }
     if role < required {
-        let (role, required) = (role.as_str(), required.as_str());
+        let role = role.as_str();
+        let required = required.as_str();
         let cause = format!("the token has the role {role}, but the request requires {required}");
         let hint = format!("ask an admin for a token from `ashlar token create --role {required}`");
         return Err(error(ErrorCode::Forbidden, &cause).hint(hint));

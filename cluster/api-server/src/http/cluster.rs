@@ -59,7 +59,8 @@ pub(super) async fn preferred_owner(
     hint: Option<&str>,
     new: &NewVolume,
 ) -> Option<NodeId> {
-    let (hint, state) = (hint?, control.state());
+    let hint = hint?;
+    let state = control.state();
     let find = |name: &str| state.membership().find_node(&Name::parse(name).ok()?).ok();
     // The default name of a node is the first label of its host name, in lower case.
     let node = find(hint).or_else(|| find(&hint.split('.').next()?.to_lowercase()))?;
@@ -191,7 +192,8 @@ async fn create_join_token(
     get, path = "/v1/cluster/join-tokens", tag = "cluster", responses((status = 200, body = JoinTokenList))
 )]
 async fn list_join_tokens(State(control): State<ControlHandle>) -> Json<JoinTokenList> {
-    let (state, now_ms) = (control.state(), now_ms());
+    let state = control.state();
+    let now_ms = now_ms();
     let valid = state.membership().join_tokens().iter().filter(|(_, token)| now_ms < token.expires_at_ms);
     let mut tokens: Vec<_> = valid.map(|(hash, token)| summary(&state, hash, token)).collect();
     tokens.sort_by_key(|token| token.expires_at_ms);

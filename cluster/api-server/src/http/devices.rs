@@ -101,7 +101,8 @@ async fn update(
     ApiJson(UpdateDeviceRequest { class }): ApiJson<UpdateDeviceRequest>,
 ) -> Result<Json<DeviceView>, HttpError> {
     let what = format!("change device {device}");
-    let (class, found) = (parse(DeviceClass::parse(&class), &what)?, find(&control, &device, None, &what)?);
+    let class = parse(DeviceClass::parse(&class), &what)?;
+    let found = find(&control, &device, None, &what)?;
     control.submit(Action::SetDeviceClass { device: found.id, class }).await?;
     Ok(view(&control, &found).await)
 }

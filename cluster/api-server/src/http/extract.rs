@@ -74,7 +74,8 @@ async fn read_json_body(request: Request, what: &str) -> Result<Bytes, HttpError
         return bad(StatusCode::PAYLOAD_TOO_LARGE, too_large());
     }
     // A client that withholds its body must be as evictable as an idle one.
-    let (slot, uri) = (request.extensions().get::<Arc<Slot>>().cloned(), request.uri().clone());
+    let slot = request.extensions().get::<Arc<Slot>>().cloned();
+    let uri = request.uri().clone();
     if let Some(slot) = &slot {
         slot.await_client();
     }

@@ -231,7 +231,8 @@ async fn rename(
     ApiJson(RenameGroupRequest { to }): ApiJson<RenameGroupRequest>,
 ) -> Result<Json<GroupView>, HttpError> {
     let what = format!("rename group {name} to {to}");
-    let (group, to) = (parse(Name::parse(&name), &what)?, parse(Name::parse(&to), &what)?);
+    let group = parse(Name::parse(&name), &what)?;
+    let to = parse(Name::parse(&to), &what)?;
     control.submit(Action::RenameGroup { group, to: to.clone() }).await?;
     view(&control, &to, &what).await
 }

@@ -96,7 +96,8 @@ async fn drain(
     Caller(control): Caller,
     ApiPath(name): ApiPath<String>,
 ) -> Result<Json<MemberView>, HttpError> {
-    let (what, state) = (format!("drain node {name}"), control.state());
+    let what = format!("drain node {name}");
+    let state = control.state();
     let node = find(&state, &name, &what)?.node_id;
     spawn_planner(move || state.check_drain(node)).await.map_err(|reason| reason.into_error(what))?;
     change(&control, node, Action::DrainNode { node, draining: true }).await
@@ -134,7 +135,8 @@ async fn start_maintenance(
     ApiPath(name): ApiPath<String>,
     ApiJson(MaintenanceRequest { duration_ms, force }): ApiJson<MaintenanceRequest>,
 ) -> Result<Json<MemberView>, HttpError> {
-    let (what, state) = (format!("start the maintenance of node {name}"), control.state());
+    let what = format!("start the maintenance of node {name}");
+    let state = control.state();
     let node = find(&state, &name, &what)?.node_id;
     let duration_ms = duration_ms.unwrap_or(MAINTENANCE_MS);
     if !MAINTENANCE_RANGE_MS.contains(&duration_ms) {
@@ -224,7 +226,8 @@ async fn plan(
     State(control): State<ControlHandle>,
     ApiQuery(PlanParams { change, node, capacity_bytes, labels, class }): ApiQuery<PlanParams>,
 ) -> Result<Json<PlanView>, HttpError> {
-    let (what, state) = (format!("plan to {} node {node}", change.as_str()), control.state());
+    let what = format!("plan to {} node {node}", change.as_str());
+    let state = control.state();
     let name = parse(Name::parse(&node), &what)?;
     let refuse = |kind, cause: &str| Err(ApiError::new(kind, &what, cause).into());
     let scenario = match change {
@@ -287,7 +290,8 @@ async fn explain(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
 ) -> Result<Json<ExplanationView>, HttpError> {
-    let (what, state) = (format!("explain volume {name}"), control.state());
+    let what = format!("explain volume {name}");
+    let state = control.state();
     let name = parse(VolumeName::parse(&name), &what)?;
     let volume = state.catalog().find_volume(&name);
     let group = Name::parse(name.as_str()).ok().filter(|name| state.catalog().groups().contains_key(name));

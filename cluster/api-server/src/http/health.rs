@@ -218,11 +218,13 @@ pub(super) async fn gather_history(
     volume: Option<ashlar_state::VolumeId>,
     params: HistoryParams,
 ) -> LoadHistoryView {
-    let (state, query) =
-        (control.state(), LoadQuery::new(volume, params.range.unwrap_or_default(), now_ms()));
+    let state = control.state();
+    let query = LoadQuery::new(volume, params.range.unwrap_or_default(), now_ms());
     let mut answers = Vec::new();
     for gateway in state.membership().gateways() {
-        let (id, node, created_ms) = (gateway.node_id, gateway.name.to_string(), gateway.created_ms);
+        let id = gateway.node_id;
+        let node = gateway.name.to_string();
+        let created_ms = gateway.created_ms;
         answers.push(async move {
             let series = tokio::time::timeout(REPORT_TIMEOUT, control.load_series(id, query)).await;
             GatewayLoad { node, created_ms, series: series.unwrap_or_default() }

@@ -199,7 +199,8 @@ async fn set_chap(
         let cause = "none of `chap_secret`, `mutual_chap_secret` and `chap_user` was given";
         return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).into());
     }
-    let (secret, mutual) = (secret.map(Into::into), mutual.map(Into::into));
+    let secret = secret.map(Into::into);
+    let mutual = mutual.map(Into::into);
     control.submit(Action::SetChap { host: host.clone(), secret, mutual, user }).await?;
     view(&control, &host, &what).await
 }

@@ -56,7 +56,8 @@ impl Keyring {
 
     /// Returns true if `secret` is that of a paired cluster, or of a valid pairing token.
     pub(super) fn is_remote(&self, secret: &ashlar_state::SecretKey) -> bool {
-        let (state, hash) = (self.control.state(), SecretHash::of(secret.expose()));
+        let state = self.control.state();
+        let hash = SecretHash::of(secret.expose());
         state.mirrors().remote_with_secret(secret).or(state.mirrors().pairing_token(hash, now_ms())).is_some()
     }
 

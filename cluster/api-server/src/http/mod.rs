@@ -208,7 +208,8 @@ async fn report(control: &ControlHandle, state: &Arc<State>, scope: Scope) -> Li
                 &format!("the control task did not answer within {} s", REPORT_TIMEOUT.as_secs()),
             )
         });
-    let (history, now_ms) = (control.space_history(), healing::now_ms());
+    let history = control.space_history();
+    let now_ms = healing::now_ms();
     if is_full {
         history.record(state, &live.storage, now_ms);
     }

@@ -117,7 +117,8 @@ async fn cancel_operation(
 ) -> Result<Accepted, HttpError> {
     if !matches!(role, Some(Extension(Role::Admin))) {
         // An unknown number is refused too, because this node may not have applied the start of a drain yet.
-        let (state, what) = (control.state(), format!("cancel operation {number}"));
+        let state = control.state();
+        let what = format!("cancel operation {number}");
         let operation = state.operations().find(number).map_err(|reason| reason.into_error(what.clone()))?;
         if matches!(operation.kind, OperationKind::DrainNode { .. }) {
             let cause = "only the admin role may cancel the drain of a node";

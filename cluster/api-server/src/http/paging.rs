@@ -62,7 +62,8 @@ impl Page {
         if limit.is_some_and(|limit| !(1..=LIMIT_MAX).contains(&limit)) {
             return invalid(format!("the limit must be between 1 and {LIMIT_MAX}"));
         }
-        let (offset, limit) = (offset.unwrap_or(0), limit.unwrap_or(usize::MAX));
+        let offset = offset.unwrap_or(0);
+        let limit = limit.unwrap_or(usize::MAX);
         Ok(Self { search: search.to_ascii_lowercase(), offset, limit })
     }
 
@@ -75,7 +76,8 @@ impl Page {
     ) -> (TotalCount, Vec<T>) {
         let matches =
             |item: &T| self.search.is_empty() || name(item).to_ascii_lowercase().contains(&self.search);
-        let (mut total, mut page) = (0, Vec::new());
+        let mut total = 0;
+        let mut page = Vec::new();
         for item in items.filter(matches) {
             if total >= self.offset && page.len() < self.limit {
                 page.push(item);

@@ -44,7 +44,8 @@ async fn salvage(
     ApiJson(SalvageRequest { keep, dry_run }): ApiJson<SalvageRequest>,
 ) -> Result<Json<SalvageView>, HttpError> {
     let what = format!("salvage group {name}");
-    let (name, keep) = (parse(Name::parse(&name), &what)?, named_node(&control, keep.as_deref(), &what)?);
+    let name = parse(Name::parse(&name), &what)?;
+    let keep = named_node(&control, keep.as_deref(), &what)?;
     let state = control.state();
     let live = report(&control, &state, Scope::All).await;
     let (view, actions) = plan_salvage(&state, &live, &name, keep)?;

@@ -164,7 +164,8 @@ async fn accept(
     shutdown: Shutdown,
 ) {
     let accepting = async {
-        let (mut warned, mut queued_since) = (None::<Instant>, Instant::now());
+        let mut warned = None::<Instant>;
+        let mut queued_since = Instant::now();
         loop {
             // The task's budget must not make a full backlog look empty.
             let queued = tokio::task::unconstrained(futures_lite::future::poll_once(listener.accept())).await;
@@ -248,7 +249,8 @@ async fn connection(stream: TcpStream, router: Router, tls: Arc<Tls>, shutdown: 
         () = shutdown.clone().wait() => return,
     };
     slot.await_client();
-    let (routes, request_slot) = (TowerToHyperService::new(router), Arc::clone(&slot));
+    let routes = TowerToHyperService::new(router);
+    let request_slot = Arc::clone(&slot);
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(Arc::clone(&request_slot));
         request.extensions_mut().insert(transport);

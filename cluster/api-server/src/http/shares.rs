@@ -39,7 +39,8 @@ impl Member {
         (volume, host): (String, String),
     ) -> Result<Self, ApiError> {
         let what = format!("{verb} host {host} on share {volume}");
-        let (volume, host) = (parse(VolumeName::parse(&volume), &what)?, parse(Name::parse(&host), &what)?);
+        let volume = parse(VolumeName::parse(&volume), &what)?;
+        let host = parse(Name::parse(&host), &what)?;
         let volume_id = control.state().catalog().find_volume(&volume).map_err(|it| it.into_error(&what))?.id;
         Ok(Self { volume, volume_id, host, what })
     }

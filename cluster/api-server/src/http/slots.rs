@@ -96,11 +96,14 @@ impl Slots {
     pub async fn acquire(self: &Arc<Self>, address: IpAddr, queued_since: Instant) -> Slot {
         loop {
             let retry_at = {
-                let (mut table, now) = (self.lock(), Instant::now());
+                let mut table = self.lock();
+                let now = Instant::now();
                 if table.entries.len() < self.capacity {
-                    let (id, evict) = (table.next_id, Arc::new(Notify::new()));
+                    let id = table.next_id;
+                    let evict = Arc::new(Notify::new());
                     table.next_id += 1;
-                    let (sender, waiting_since) = (Sender::Anonymous, Some(now));
+                    let sender = Sender::Anonymous;
+                    let waiting_since = Some(now);
                     table.entries.insert(
                         id,
                         Entry { address, sender, project: None, waiting_since, evict: Arc::clone(&evict) },

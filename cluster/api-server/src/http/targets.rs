@@ -103,7 +103,8 @@ async fn connect_help(
     ApiPath(name): ApiPath<String>,
 ) -> Result<Json<ConnectHelp>, HttpError> {
     let what = format!("show how to connect to target {name}");
-    let (name, state) = (parse(Name::parse(&name), &what)?, control.state());
+    let name = parse(Name::parse(&name), &what)?;
+    let state = control.state();
     let target = state.exports().find_target(&name).map_err(|reason| reason.into_error(what))?;
     let live = report(&control, &state, Scope::NONE).await;
     let hosts = state.exports().hosts_of(target).filter(|host| tenant.sees(host.name.as_str()));

@@ -62,7 +62,8 @@ fn texts<'a>(keys: impl IntoIterator<Item = &'a KeyId>) -> Vec<String> {
 impl MasterKeyView {
     /// Returns the view of `state`. Takes linear time during a rotation.
     pub fn of(state: &State) -> Self {
-        let (current, needed) = (state.master_keys().current(), state.master_keys().used());
+        let current = state.master_keys().current();
+        let needed = state.master_keys().used();
         let nodes = || state.membership().nodes().values().filter(|node| state.master_keys().needs_key(node));
         let listed = |node: &Node| {
             state.master_keys().keys_of(node.node_id).map(|it| it.listed.clone()).unwrap_or_default()
@@ -104,8 +105,8 @@ pub fn master_key_problem(state: &State, node: &Node) -> Option<String> {
     if !state.master_keys().needs_key(node) {
         return None;
     }
-    let (keys, used) =
-        (state.master_keys().keys_of(node.node_id).cloned().unwrap_or_default(), state.master_keys().used());
+    let keys = state.master_keys().keys_of(node.node_id).cloned().unwrap_or_default();
+    let used = state.master_keys().used();
     if let Some(key) = used.iter().find(|key| !keys.has(**key)) {
         let cause =
             if keys.listed.is_empty() { "it has no key source" } else { "its source has only other keys" };

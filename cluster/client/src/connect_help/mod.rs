@@ -111,8 +111,8 @@ impl ConnectHelp {
     pub fn of(target: &TargetView, hosts: Vec<HostView>, api: Option<IpAddr>) -> Self {
         let has_wildcard = target.nvme_addresses.iter().chain(&target.iscsi_addresses).any(is_wildcard);
         let node = api.filter(|_| has_wildcard).and_then(node_address);
-        let (nvme, iscsi) =
-            (reachable(&target.nvme_addresses, node), reachable(&target.iscsi_addresses, node));
+        let nvme = reachable(&target.nvme_addresses, node);
+        let iscsi = reachable(&target.iscsi_addresses, node);
         Self::new(&TargetAccess { target, nvme, iscsi, hosts })
     }
 

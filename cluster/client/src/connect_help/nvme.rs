@@ -38,7 +38,8 @@ impl Keys {
 type Variants<'a> = BTreeMap<Keys, Vec<&'a str>>;
 
 fn variants<'a>(target: &TargetView, hosts: &'a [HostView]) -> Variants<'a> {
-    let (mut variants, requires_tls) = (Variants::new(), target.tls == TlsPolicy::Required);
+    let mut variants = Variants::new();
+    let requires_tls = target.tls == TlsPolicy::Required;
     for host in hosts.iter().filter(|host| host.nqn.is_some()) {
         let keys = Keys {
             dhchap: host.dhchap.is_some(),
@@ -60,7 +61,8 @@ pub(super) fn systems(
     addresses: &[SocketAddr],
     hosts: &[HostView],
 ) -> Vec<System> {
-    let (nqn, mut variants) = (quoted(&target.nqn), variants(target, hosts));
+    let nqn = quoted(&target.nqn);
+    let mut variants = variants(target, hosts);
     variants.retain(|keys, _| fabric == Fabric::Tcp || !keys.tls);
     if addresses.is_empty() || variants.is_empty() {
         return Vec::new();

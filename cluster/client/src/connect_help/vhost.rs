@@ -17,9 +17,11 @@ pub(super) fn systems(target: &TargetView, hosts: &[HostView]) -> Vec<System> {
         [host] => host.name.as_str(),
         _ => "HOST",
     };
-    let (mut options, mut disks) = (Vec::new(), Vec::new());
+    let mut options = Vec::new();
+    let mut disks = Vec::new();
     for namespace in &target.namespaces {
-        let (number, path) = (namespace.nsid, vhost_socket_path(directory, host, namespace.volume_id));
+        let number = namespace.nsid;
+        let path = vhost_socket_path(directory, host, namespace.volume_id);
         // A comma ends an option unless it is doubled.
         let socket = quoted(&path.replace(',', ",,"));
         options.push(format!(

@@ -103,7 +103,8 @@ impl<M: StateMachine> Node<M> {
 
     /// Begins or ends the candidacy when Raft's role, term or leader has changed.
     pub(super) fn follow_candidacy(&mut self) {
-        let (raft, candidacy) = (&self.raw.raft, &mut self.election.candidacy);
+        let raft = &self.raw.raft;
+        let candidacy = &mut self.election.candidacy;
         candidacy.take_if(|(term, _)| *term != raft.term || raft.leader_id != raft::INVALID_ID);
         if raft.state == StateRole::Candidate {
             candidacy.get_or_insert_with(|| (raft.term, BTreeSet::from([self.identity.node])));

@@ -133,7 +133,8 @@ impl<M: StateMachine> Node<M> {
 
     /// Passes a message to Raft, unless it would trip one of that crate's assertions.
     fn handle_raft(&mut self, from: NodeId, mut message: eraftpb::Message) -> Result<(), ReceiveError> {
-        let (term, last_index) = (self.raw.raft.term, self.raw.raft.raft_log.last_index());
+        let term = self.raw.raft.term;
+        let last_index = self.raw.raft.raft_log.last_index();
         require(message.term <= term + TERM_STEP_MAX, "an implausible term")?;
         match message.msg_type {
             MessageType::MsgAppend if self.journal.is_full() => return Ok(()),

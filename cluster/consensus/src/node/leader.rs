@@ -226,7 +226,8 @@ impl<M: StateMachine> Node<M> {
         let is_sole_voter = self.is_sole_voter();
         let Some(leader) = &mut self.leader else { return };
         leader.appended.retain(|_, index| *index > self.replica.index());
-        let (raft, members) = (&self.raw.raft, self.replica.members());
+        let raft = &self.raw.raft;
+        let members = self.replica.members();
         let voters = leader.heard.keys().filter(|node| members.is_voter(**node));
         let best = voters.filter_map(|node| Some((raft.prs().get(node.get())?.matched, *node))).max();
         let log = &raft.raft_log;
@@ -246,12 +247,14 @@ impl<M: StateMachine> Node<M> {
     /// Gives the only member an incarnation for this process, in the same write as its election. It need not wait
     /// for the lease of its earlier process: that process has released the store, and no other node could take over.
     fn replace_incarnation(&mut self) {
-        let (node, boot, members) = (self.id(), self.identity.boot, self.replica.members());
+        let node = self.id();
+        let boot = self.identity.boot;
+        let members = self.replica.members();
         let is_due = self.is_sole_member()
             && self.leader.as_ref().is_some_and(|leader| !leader.has_replaced_incarnation);
         let Some(member) = members.get(node).filter(|member| is_due && member.boot < boot) else { return };
-        let (incarnation, voters_version) =
-            (Incarnation { node, number: member.incarnation }, members.voters_version());
+        let incarnation = Incarnation { node, number: member.incarnation };
+        let voters_version = members.voters_version();
         if member.lease != LeaseState::Ended {
             self.append(&Operation::Revoke(incarnation));
             self.append(&Operation::End { incarnation, voters_version });
@@ -268,7 +271,8 @@ impl<M: StateMachine> Node<M> {
         self.tick_stalls();
         self.replace_incarnation();
         let ready = self.ready_members();
-        let (id, own) = (self.id(), self.active_incarnation().filter(|_| !self.is_resigning()));
+        let id = self.id();
+        let own = self.active_incarnation().filter(|_| !self.is_resigning());
         let Some(leader) = self.leader.as_mut().filter(|leader| leader.decided <= self.replica.index())
         else {
             return;

@@ -312,7 +312,8 @@ impl<M: StateMachine> Node<M> {
     /// [`rebuild_from_backup`](crate::rebuild_from_backup), or `None` if this node has not received the state yet.
     /// Complete a [`Self::read`] first to include all commits.
     pub fn backup(&self) -> Option<impl FnOnce() -> Bytes + Send + use<M>> {
-        let (replica, cluster) = (self.replica.clone(), self.identity.cluster);
+        let replica = self.replica.clone();
+        let cluster = self.identity.cluster;
         (replica.index() > 0).then_some(move || replica.encode(cluster))
     }
 
@@ -465,7 +466,8 @@ impl<M: StateMachine> Node<M> {
     /// Sends the read request and the proposals from `first` on, if they are due.
     fn send_requests(&mut self, first: ProposalId) {
         let Some(leader) = self.leader_id() else { return };
-        let (now, term) = (self.timer.now, self.raw.raft.term);
+        let now = self.timer.now;
+        let term = self.raw.raft.term;
         for operation in self.proposals.take_due(now, term, first) {
             self.send(leader, Message::Forward(operation));
         }
@@ -647,7 +649,8 @@ impl<M: StateMachine> Node<M> {
     /// Applies a batch of committed entries. They are durable on a majority, so this node's write may still be in
     /// flight. The `raft` crate would wait for it.
     fn apply_committed(&mut self) {
-        let (log, context) = (&self.raw.raft.raft_log, GetEntriesContext::empty(false));
+        let log = &self.raw.raft.raft_log;
+        let context = GetEntriesContext::empty(false);
         let entries = log.slice(self.replica.index() + 1, log.committed + 1, UNCOMMITTED_BYTES_MAX, context);
         let entries = entries.expect("only applied entries are compacted");
         self.compaction.count_applied(entries.iter().map(entry::size_bytes).sum());

@@ -169,7 +169,8 @@ impl<M: StateMachine> Node<M> {
             return;
         }
         let Compaction { snapshot_bytes, log_bytes, .. } = self.compaction;
-        let (purge, has_new_version) = (self.needs_purge(), self.has_new_version());
+        let purge = self.needs_purge();
+        let has_new_version = self.has_new_version();
         let is_urgent = (has_new_version || purge) && snapshot_bytes < QUICK_SNAPSHOT_BYTES_MAX;
         // All nodes reach the threshold together. A random delay of about 3 s keeps the disks of a majority free
         // for the log. Purges can be frequent, so their delay grows with their cost.
@@ -244,7 +245,8 @@ impl<M: StateMachine> Node<M> {
             return Ok(());
         }
         if id.size_bytes > self.config.snapshot_bytes_max {
-            let (size, limit) = (id.size_bytes, self.config.snapshot_bytes_max);
+            let size = id.size_bytes;
+            let limit = self.config.snapshot_bytes_max;
             return Err(ReceiveError::Snapshot(format!("it has {size} bytes, and the limit is {limit}")));
         }
         let (received_bytes, snapshot) = self.receiver.add(self.timer.now, id, offset, data);

@@ -86,7 +86,8 @@ impl ControlHandle {
         id: VolumeId,
         nsid: Option<u32>,
     ) -> Result<Applied, ApiError> {
-        let (state, action) = (self.state(), Action::AttachSnapshot { target, from: from.clone(), id, nsid });
+        let state = self.state();
+        let action = Action::AttachSnapshot { target, from: from.clone(), id, nsid };
         let (group, snapshot) =
             state.catalog().find_snapshot(&from.snapshot).map_err(|it| it.into_error(action.describe()))?;
         // Outside the command queue, because it may take minutes.

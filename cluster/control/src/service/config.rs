@@ -19,7 +19,8 @@ pub struct HealingConfig {
 
 impl HealingConfig {
     pub(super) fn planner_settings(self) -> PlannerSettings {
-        let (heal, grace_ms) = (self.grace.is_some(), self.grace.map_or(u64::MAX, millis));
+        let heal = self.grace.is_some();
+        let grace_ms = self.grace.map_or(u64::MAX, millis);
         let spread_bytes = self.spread_bytes.unwrap_or(u64::MAX);
         PlannerSettings {
             heal,

@@ -16,7 +16,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(16);
 
 /// Creates, strengthens and deletes block stores while this node is the leader.
 pub(super) async fn maintain_block_stores<E: Env>(replica: &Replica<E>) -> Infallible {
-    let (handle, env) = (replica.handle(), replica.env());
+    let handle = replica.handle();
+    let env = replica.env();
     let new_id = || {
         let bytes = (u128::from(env.random_u64()) << 64 | u128::from(env.random_u64())).to_le_bytes();
         VolumeId(uuid::Builder::from_random_bytes(bytes).into_uuid())

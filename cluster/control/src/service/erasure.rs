@@ -15,8 +15,10 @@ pub fn check_conversion_space(
     name: &Name,
     actions: &[Action],
 ) -> Result<(), Reason> {
-    let (group, storage) = (state.catalog().find_group(name)?, &live.storage);
-    let (mut filter, mut policy) = (group.filter(), (None, None, None));
+    let group = state.catalog().find_group(name)?;
+    let storage = &live.storage;
+    let mut filter = group.filter();
+    let mut policy = (None, None, None);
     for action in actions {
         match action {
             Action::SetGroupPolicy { replicas, erasure_code, failure_domain, .. } => {

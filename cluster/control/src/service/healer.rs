@@ -145,7 +145,8 @@ impl<'a, E: Env> Healer<'a, E> {
     pub fn report(&self) -> Option<HealingReport> {
         let term = self.term.borrow();
         let term = term.as_ref().filter(|term| Some(term.number) == self.leading_term())?;
-        let (state, now) = (self.replica.state(), self.replica.env().now());
+        let state = self.replica.state();
+        let now = self.replica.env().now();
         let voters: Vec<_> = self.replica.member().members().voters().map(node_id).collect();
         // Nothing depends on such a node any more: it is lost, does not vote, and has no data.
         let is_replaced = |node: &NodeId| {
@@ -179,7 +180,8 @@ impl<'a, E: Env> Healer<'a, E> {
 
     /// Observes the cluster, and returns the moves to submit now, by group.
     async fn plan(&self) -> Vec<Vec<Move>> {
-        let (state, term) = (self.replica.state(), self.leading_term());
+        let state = self.replica.state();
+        let term = self.leading_term();
         let Some(seen) = self.observe(&state) else { return Vec::new() };
         let settings = self.replica.handle().healing_config().planner_settings();
         // A submission that ends during the pass is missing from `state`, so the pass may plan the same move
@@ -201,7 +203,8 @@ impl<'a, E: Env> Healer<'a, E> {
     /// Records `state`. Returns the observations for the planner, if this node may plan.
     fn observe(&self, state: &State) -> Option<Observations> {
         let env = self.replica.env();
-        let (now, mut outages) = (env.now(), self.outages.borrow_mut());
+        let now = env.now();
+        let mut outages = self.outages.borrow_mut();
         // Followers time the outages too, so that a new leader does not restart the grace periods.
         outages.observe(state, &self.replica.member().members(), now);
         let mut term = self.term.borrow_mut();
@@ -261,7 +264,8 @@ impl<'a, E: Env> Healer<'a, E> {
         tracing::info!(cause = cause.as_str(), bytes, "{}: {reason}", action.describe());
         let handle = self.replica.handle();
         let result = handle.submit(action).await;
-        let (mut term, is_applied) = (self.term.borrow_mut(), result.is_ok());
+        let mut term = self.term.borrow_mut();
+        let is_applied = result.is_ok();
         let Some(group) = group else { return is_applied };
         handle.metrics().count_move(cause.as_str(), result.as_ref().err().map(|error| error.kind));
         let Some(term) = term.as_mut() else { return false };
@@ -282,7 +286,8 @@ impl<'a, E: Env> Healer<'a, E> {
         if self.leading_term().is_none() {
             return;
         }
-        let (state, member) = (self.replica.state(), self.replica.member());
+        let state = self.replica.state();
+        let member = self.replica.member();
         let members = member.members();
         let mut wanted = Vec::new();
         let mut successors = 0;

@@ -41,7 +41,8 @@ pub(super) fn rebuild_view(state: &State, live: &Live) -> Option<RebuildView> {
 fn replica_view(state: &State, live: &Live) -> Option<RebuildView> {
     let leader = live.healing.as_ref();
     let mut groups: BTreeSet<_> = live.storage.rebuilds.keys().copied().collect();
-    let (mut causes, mut left_bytes) = (Vec::new(), 0);
+    let mut causes = Vec::new();
+    let mut left_bytes = 0;
     for (_, group) in state.catalog().moving_groups() {
         groups.insert(group.id);
         left_bytes += bytes_left(live, group);
@@ -301,8 +302,9 @@ fn copyset_reason(state: &State, group: &Group, kind: StoreKind) -> Option<Strin
 
 /// Explains the policy and the owner of a group.
 fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
-    let (owner, replicas, domain) =
-        (state.membership().node_name(group.owner), group.policy.replicas, &group.failure_domain);
+    let owner = state.membership().node_name(group.owner);
+    let replicas = group.policy.replicas;
+    let domain = &group.failure_domain;
     if domain.is_device() {
         let storage = match state.catalog().has_log_volume(name) {
             true => "its failure domain is device",
@@ -344,17 +346,20 @@ fn class_reasons(state: &State, group: &Group) -> Vec<String> {
 
 /// Explains where the shards of a group are, and which of them move.
 fn shard_reasons(state: &State, group: &Group, intact: usize) -> Vec<String> {
-    let (layout, node_name) = (&group.shard_layout, |node| state.membership().node_name(node));
+    let layout = &group.shard_layout;
+    let node_name = |node| state.membership().node_name(node);
     let placement = group.policy.erasure_code.map(|code| {
         let nodes: Vec<_> = layout.regular().map(|store| node_name(store.node)).collect();
-        let (nodes, needed) = (nodes.join(", "), code.data());
+        let nodes = nodes.join(", ");
+        let needed = code.data();
         format!(
             "its {code} stripes belong on nodes {nodes}; {intact} shards are complete and reachable; \
              reads need {needed}"
         )
     });
     let moves = layout.moves.iter().filter_map(|moving| {
-        let (from, cause) = (node_name(layout.store(moving.from)?.node), cause_text(moving.cause));
+        let from = node_name(layout.store(moving.from)?.node);
+        let cause = cause_text(moving.cause);
         Some(match moving.to.and_then(|to| layout.store(to)) {
             Some(to) => {
                 format!("shards move from node {from} to node {}, because {cause}", node_name(to.node))
@@ -380,7 +385,8 @@ fn cause_text(cause: MoveCause) -> &'static str {
 
 /// Explains why a node of a group gives up its data or cannot be used, if that is so.
 fn node_reason(state: &State, live: &Live, group: &Group, node: NodeId) -> Option<String> {
-    let (record, name) = (&state.membership().nodes()[&node], state.membership().node_name(node));
+    let record = &state.membership().nodes()[&node];
+    let name = state.membership().node_name(node);
     let layout = &group.layout;
     let is_down = state.membership().incarnation_of(node).is_none();
     let name_of = |store: &Store| state.membership().node_name(store.node);

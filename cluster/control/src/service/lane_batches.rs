@@ -65,7 +65,8 @@ impl Queue {
     /// Removes the next batch, if that is due at `now` in a cluster of `nodes`.
     fn take(&mut self, now: Instant, nodes: usize) -> Option<Vec<Waiting>> {
         self.due().filter(|due| *due <= now)?;
-        let (mut batch, mut runs) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut runs = 0;
         while batch.len() < LANE_REPORTS_MAX
             && runs < BATCH_RUNS_MAX
             && let Some(update) = self.updates.pop_front()
@@ -160,7 +161,8 @@ impl<'a, E: Env> LaneBatches<'a, E> {
     }
 
     async fn next_batch(&self) -> Vec<Waiting> {
-        let (env, due) = (self.replica.env(), || self.queue.borrow().due());
+        let env = self.replica.env();
+        let due = || self.queue.borrow().due();
         loop {
             let nodes = self.replica.state().membership().nodes().len();
             if let Some(batch) = self.queue.borrow_mut().take(env.now(), nodes) {

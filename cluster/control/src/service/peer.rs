@@ -228,7 +228,8 @@ impl<'a, E: Env> Peers<'a, E> {
         if node == self.replica.id() {
             return self.unless_hung(request.ends_with_hang(), self.execute(control, request)).await;
         }
-        let (is_report, timeout) = (matches!(request, Request::Live(_)), request.timeout());
+        let is_report = matches!(request, Request::Live(_));
+        let timeout = request.timeout();
         let call = Call::Request { applied: self.replica.state().applied(), request };
         self.interpret(node, is_report, self.call(node, call, timeout).await)
     }
@@ -372,7 +373,8 @@ impl<'a, E: Env> Peers<'a, E> {
     }
 
     async fn execute_for_peer(&self, applied: u64, request: Request) -> Result<Response, Reason> {
-        let (control, timeout) = (self.replica.handle(), request.timeout());
+        let control = self.replica.handle();
+        let timeout = request.timeout();
         let name = || control.state().membership().node_name(self.replica.id());
         // Storage that is not open would be reported as empty. A node stores chunks before it is ready.
         if control.phase() != Phase::Ready && !matches!(request, Request::Record { .. }) {

@@ -205,7 +205,8 @@ impl<'a, E: Env> Reconciler<'a, E> {
             self.missed_since.get_or_insert(before);
         } else if !events.is_empty() {
             self.data_plane.changed(&self.state, &events).await;
-            let (engine, is_concerned) = (self.data_plane.storage(), transition.nodes.contains(&id));
+            let engine = self.data_plane.storage();
+            let is_concerned = transition.nodes.contains(&id);
             // The devices should record a change before the engine acts on it, so that a recovery from their
             // copies of the state knows of the change.
             storage::follow_revision(self.replica.env(), engine, &before, &self.state).await;
@@ -373,7 +374,8 @@ impl<'a, E: Env> Reconciler<'a, E> {
     /// Makes one attempt to commit the result of the unfinished intent.
     async fn finish(&mut self) {
         let Some(mut unfinished) = self.unfinished.take() else { return };
-        let (intent, request) = (unfinished.intent.id, unfinished.intent.action.describe());
+        let intent = unfinished.intent.id;
+        let request = unfinished.intent.action.describe();
         let result = unfinished.result.as_ref().map(|prepared| prepared.action.clone()).map_err(Clone::clone);
         let change = Change::Finish { intent, epoch: unfinished.epoch, result };
         let finished = self.replica.propose(change, &request).await;

@@ -26,7 +26,8 @@ const PART_BYTES: usize = 256 << 10;
 pub(super) async fn take_part<E: Env>(replica: &Replica<E>, storage: &dyn Storage) {
     let handle = replica.handle();
     let search = async {
-        let (mut recovery, mut logged) = (Recovery { replica, rejected: BTreeMap::new() }, Vec::new());
+        let mut recovery = Recovery { replica, rejected: BTreeMap::new() };
+        let mut logged = Vec::new();
         loop {
             let searched = replica.state().position();
             if let Err(error) = recovery.pass(storage).await {
@@ -88,7 +89,8 @@ impl<E: Env> Recovery<'_, E> {
         let damaged = copies.iter().filter(|copy| copy.is_identified && copy.is_cut_short);
         let damaged: Vec<_> = damaged.map(|copy| (copy.path.clone(), position(copy))).collect();
         for copy in copies {
-            let (examined, path) = (copy.is_identified.then_some(copy.device), copy.path.clone());
+            let examined = copy.is_identified.then_some(copy.device);
+            let path = copy.path.clone();
             tracing::debug!(path, position = ?position(&copy), "found a copy of the control state");
             match self.offer(position(&copy), copy).await? {
                 Ok(()) => devices.extend(examined),
@@ -161,7 +163,8 @@ impl<E: Env> Recovery<'_, E> {
         let mut offset = 0;
         while offset < encoded.len() {
             let end = encoded.floor_char_boundary(offset + PART_BYTES);
-            let (text, is_last) = (encoded[offset..end].to_owned(), end == encoded.len());
+            let text = encoded[offset..end].to_owned();
+            let is_last = end == encoded.len();
             self.commit(RecoveryAction::Offer { offset: offset as u64, text, is_last }).await?;
             offset = end;
         }
@@ -171,7 +174,8 @@ impl<E: Env> Recovery<'_, E> {
     async fn commit(&self, step: RecoveryAction) -> Result<(), ApiError> {
         let is_report = matches!(step, RecoveryAction::Examine { .. });
         let action = Action::Recovery(step);
-        let (request, change) = (action.describe(), self.replica.submission(action, None));
+        let request = action.describe();
+        let change = self.replica.submission(action, None);
         if !is_report || !self.replica.preview(&change)?.1.is_empty() {
             self.replica.propose(change, &request).await?;
         }

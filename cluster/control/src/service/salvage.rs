@@ -95,7 +95,8 @@ fn reachable_stores(state: &State, live: &Live, group: &Group) -> u64 {
 }
 
 fn stale_effects(state: &State, live: &Live, group: &Group, replicas: u64) -> Vec<String> {
-    let (mut used, mut absent) = (Vec::new(), Vec::new());
+    let mut used = Vec::new();
+    let mut absent = Vec::new();
     let nodes: BTreeSet<_> = group.layout.nodes().collect();
     for node in nodes {
         let name = state.membership().node_name(node);

@@ -209,7 +209,8 @@ async fn try_catch_up<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Resu
         return Ok(false);
     }
     let submit = async |action: Action| {
-        let (request, change) = (action.describe(), replica.submission(action, None));
+        let request = action.describe();
+        let change = replica.submission(action, None);
         if replica.preview(&change).map_err(ProposeError::Rejected)?.1.is_empty() {
             return Ok(());
         }

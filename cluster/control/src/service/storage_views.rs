@@ -36,7 +36,8 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
     let volumes: Vec<_> =
         state.catalog().volumes_of(name).filter(|it| state.catalog().is_listed(it)).collect();
     let clones = state.catalog().volumes_of(name).flat_map(|base| state.catalog().children_of(base.id));
-    let (layout, node_name) = (&group.layout, |node| state.membership().node_name(node));
+    let layout = &group.layout;
+    let node_name = |node| state.membership().node_name(node);
     let leaving_nodes = |layout: &Layout| {
         let nodes = layout.stores.iter().flat_map(|it| it.nodes().skip(usize::from(!it.is_leaving())));
         Vec::from_iter(nodes.map(node_name).collect::<BTreeSet<_>>())
@@ -117,7 +118,8 @@ pub fn snapshot_view(
 
 /// Returns the view of one operation. Only drains of devices, rebuilds and checks need `live`.
 pub fn operation_view(state: &State, live: &Live, operation: &Operation) -> OperationView {
-    let (recorded, failure) = (operation.report.progress, operation.failure());
+    let recorded = operation.report.progress;
+    let failure = operation.failure();
     let progress = match (&operation.kind, live.storage.operations.get(&operation.id)) {
         (_, Some(live)) => Some((live.done_bytes, live.total_bytes)),
         (OperationKind::DrainNode { .. }, None) => operation.is_running().then(|| {

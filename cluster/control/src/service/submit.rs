@@ -67,7 +67,8 @@ impl<'a, E: Env> Submitter<'a, E> {
             SaveKey::of(&action).map(|key| (key, self.save_count.replace(self.save_count.get() + 1)));
         self.saves.borrow_mut().extend(ticket);
         async move {
-            let (request, label) = (action.describe(), action.label());
+            let request = action.describe();
+            let label = action.label();
             let performed = async {
                 match ticket {
                     Some(ticket) => self.save(ticket, action, epoch, &request).await,
@@ -115,7 +116,8 @@ impl<'a, E: Env> Submitter<'a, E> {
             }
             Ok(applied) => tracing::info!(request, change = applied.state.applied(), "control state changed"),
             Err(error) => {
-                let (code, effect) = (error.code.as_str(), error.effect.as_str());
+                let code = error.code.as_str();
+                let effect = error.effect.as_str();
                 tracing::warn!(request, code, effect, cause = error.cause, "request failed");
             }
         }

@@ -15,7 +15,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Fails if a node that supports `versions` cannot be a member of the cluster of `state`.
 pub(super) fn check_version(state: &State, versions: &RangeInclusive<u16>) -> Result<(), ApiError> {
-    let (version, min, max) = (state.membership().cluster_version(), versions.start(), versions.end());
+    let version = state.membership().cluster_version();
+    let min = versions.start();
+    let max = versions.end();
     if state.membership().cluster().is_none() || versions.contains(&version) {
         return Ok(());
     }

@@ -69,7 +69,8 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
     let mut groups = BTreeMap::new();
     for (nsid, id) in &target.namespaces {
         let volume = &state.catalog().volumes()[id];
-        let (group, name) = (volume.group(), state.catalog().exported_name(volume));
+        let group = volume.group();
+        let name = state.catalog().exported_name(volume);
         namespaces.push(NamespaceView {
             nsid: *nsid,
             volume: name,
@@ -128,7 +129,8 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
 /// Returns the NVMe/TCP, NVMe/RDMA and iSCSI addresses of `target` on all gateways, whether they are up or not. Those
 /// of the local node come from `here`, because it may not have recorded them.
 fn target_addresses(state: &State, target: &Target, here: &LiveTarget) -> [Vec<SocketAddr>; 3] {
-    let (mut nvme, mut iscsi) = (here.nvme_addresses.clone(), here.iscsi_addresses.clone());
+    let mut nvme = here.nvme_addresses.clone();
+    let mut iscsi = here.iscsi_addresses.clone();
     let mut rdma = here.rdma_addresses.clone();
     for node in state.membership().gateways().filter(|node| node.node_id != state.local_node()) {
         let profile = &node.profile;
@@ -244,7 +246,8 @@ pub fn load_view(state: &State, live: &Live) -> LoadView {
 
 /// Returns the view of one node of the cluster. `cluster` is `None` if the control task did not answer.
 pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) -> MemberView {
-    let (id, profile) = (node.node_id, &node.profile);
+    let id = node.node_id;
+    let profile = &node.profile;
     let member = cluster.and_then(|cluster| cluster.members.get(&id));
     let resolve =
         |addresses: &[SocketAddr]| addresses.iter().map(|address| profile.resolve(*address)).collect();

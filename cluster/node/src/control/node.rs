@@ -67,7 +67,8 @@ impl<P: Platform> Node<P> {
         control: ControlHandle,
         port: Option<DataPort<P::Env>>,
     ) -> Rc<Self> {
-        let (platform, settings) = (Rc::new(platform), Rc::new(settings));
+        let platform = Rc::new(platform);
+        let settings = Rc::new(settings);
         let (reactors, inboxes) = Reactors::new(platform.reactors());
         let disks = Disks::new(platform.clone());
         let storage =
@@ -225,7 +226,9 @@ impl<P: Platform> Node<P> {
         self.monitor.finish_startup().await;
         self.control.set_phase(Phase::Ready);
 
-        let (env, monitor, control) = (self.platform.env(), self.monitor.clone(), self.control.clone());
+        let env = self.platform.env();
+        let monitor = self.monitor.clone();
+        let control = self.control.clone();
         env.spawn(async move { monitor.run().await });
         let sampler = LoadSampler::<P> {
             env: env.clone(),
@@ -274,7 +277,8 @@ impl<P: Platform> Node<P> {
     async fn record_addresses(&self) {
         let (nvme, iscsi) = self.exports.announced_addresses(&BTreeSet::new());
         let state = self.control.state();
-        let (tags, rdma) = (self.exports.portal_tags(), self.exports.rdma_addresses(&BTreeSet::new()));
+        let tags = self.exports.portal_tags();
+        let rdma = self.exports.rdma_addresses(&BTreeSet::new());
         let is_recorded = |profile: &NodeProfile| {
             profile.nvme_addresses == nvme
                 && profile.iscsi_addresses == iscsi
@@ -487,7 +491,8 @@ impl<P: Platform> Node<P> {
         })
         .await;
 
-        let (mut nvme_connections, mut iscsi_connections) = (0, 0);
+        let mut nvme_connections = 0;
+        let mut iscsi_connections = 0;
         for (id, report) in reports {
             nvme_connections += report.nvme_connections;
             iscsi_connections += report.iscsi_connections;

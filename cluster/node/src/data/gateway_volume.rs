@@ -140,7 +140,8 @@ impl<P: Platform> GatewayVolume<P> {
         throttle: Throttle<P::Env>,
         destination: Destination<P>,
     ) -> Self {
-        let (admission, observer) = (Admission::new(id, throttle), Observer::new(env.clone()));
+        let admission = Admission::new(id, throttle);
+        let observer = Observer::new(env.clone());
         Self(Rc::new(Shared { id, watcher, admission, observer, destination }))
     }
 

@@ -289,7 +289,8 @@ impl<D> WatchedDisk<D> {
         on_hang: impl Fn() + 'static,
     ) -> Self {
         let watch = HangWatch::new(env.clone());
-        let (clock, weak) = (env.clone(), Rc::downgrade(&watch));
+        let clock = env.clone();
+        let weak = Rc::downgrade(&watch);
         env.spawn(async move {
             loop {
                 clock.sleep_until(clock.now().plus(TICK)).await;

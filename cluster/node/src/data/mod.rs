@@ -232,7 +232,8 @@ impl<P: Platform> Reactor<P> {
         iscsi.on_rejection(rejection_log.callback(env.clone(), Protocol::Iscsi));
         let changes = Rc::new(PortGroupChanges::new(env.clone(), control.clone()));
         iscsi.on_change_group(Rc::new(move |target, group, state| {
-            let (changes, target) = (Rc::clone(&changes), target.to_owned());
+            let changes = Rc::clone(&changes);
+            let target = target.to_owned();
             Box::pin(async move { changes.submit(target, group, state).await })
         }));
 

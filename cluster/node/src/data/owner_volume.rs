@@ -142,7 +142,8 @@ impl<P: Platform> Home<P> {
             return Started::Unguarded(self.storage.start(issuer, operation));
         };
         let Some(entry) = gate.try_enter(&operation) else {
-            let (lease, storage) = (lease.clone(), self.storage.clone());
+            let lease = lease.clone();
+            let storage = self.storage.clone();
             let start = move |operation| lease.check_after(storage.start(issuer, operation));
             return Started::Delayed(gate.enter_later(operation, start));
         };

@@ -48,7 +48,8 @@ impl<P: Platform> BaseReader<P> {
     fn locate(&self, range: ByteRange, bytes_max: impl FnOnce(u64) -> u64) -> Result<Request<P>, DiskError> {
         let reactor = self.reactor.upgrade().ok_or(DiskError::Gone)?;
         let (base, rank) = reactor.volumes.base(self.base).ok_or(DiskError::Gone)?;
-        let (info, start) = (base.info(), self.stripes.volume_offset(self.index, range.start));
+        let info = base.info();
+        let start = self.stripes.volume_offset(self.index, range.start);
         let shift = info.block_size.shift();
         let count =
             (range.len.min(bytes_max(start)) >> shift).min(info.blocks.saturating_sub(start >> shift));
@@ -102,7 +103,8 @@ impl<P: Platform> Parent for BaseReader<P> {
             else {
                 return Err(unexpected());
             };
-            let (shift, mut next) = (request.base.info().block_size.shift(), blocks.first());
+            let shift = request.base.info().block_size.shift();
+            let mut next = blocks.first();
             let convert = |&Extent { range: extent, allocated }: &Extent| {
                 let is_next = std::mem::replace(&mut next, extent.end()) == extent.first();
                 (is_next && extent.end() <= blocks.end()).then(|| {

@@ -79,7 +79,8 @@ struct Members {
 
 impl Members {
     fn key_of(&self, node: ashlar_peer::NodeId) -> Option<[u8; 32]> {
-        let (node, keys) = (NodeId(node.0), self.keys.borrow());
+        let node = NodeId(node.0);
+        let keys = self.keys.borrow();
         match keys.binary_search_by_key(&node, |(id, _)| *id) {
             Ok(at) => Some(keys[at].1),
             // The copy may not have a node that has just joined.
@@ -162,7 +163,8 @@ impl<E: Env> Peers<E> {
     /// Returns a new client with its own connection, or `None` if the node has no peer port. The client follows
     /// the address that the control state has for `node`.
     pub fn connect(&self, node: NodeId, to: Destination) -> Option<Rc<Client<E>>> {
-        let (peer, address) = (ashlar_peer::NodeId(node.0), address_of(&self.control.state(), node));
+        let peer = ashlar_peer::NodeId(node.0);
+        let address = address_of(&self.control.state(), node);
         let client = Rc::new(self.endpoint()?.client_of(peer, to, address.as_slice(), self.encryption));
         let mut clients = self.clients.borrow_mut();
         clients.retain(|connected| connected.client.strong_count() > 0);

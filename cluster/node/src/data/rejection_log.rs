@@ -38,7 +38,8 @@ impl RejectionLog {
             let Rejection { host, target, peer, local, is_rdma, reason } = rejection;
             let protocol = if *is_rdma { "NVMe/RDMA".to_owned() } else { protocol.to_string() };
             // Debug formatting quotes the names and escapes control characters.
-            let (host, target) = (truncate(host), truncate(target));
+            let host = truncate(host);
+            let target = truncate(target);
             let suppressed = Some(suppressed).filter(|count| *count > 0);
             tracing::warn!(
                 %protocol,
@@ -74,7 +75,8 @@ impl Window {
             (self.start, self.logged) = (Some(now), Vec::new());
         }
         let source = rejection.peer.ip();
-        let (host, target) = (truncate(&rejection.host).to_owned(), truncate(&rejection.target).to_owned());
+        let host = truncate(&rejection.host).to_owned();
+        let target = truncate(&rejection.target).to_owned();
         let line = (source, host, target, rejection.reason);
         let from_source = self.logged.iter().filter(|(address, ..)| *address == source).count();
         if self.logged.len() >= LINES_MAX

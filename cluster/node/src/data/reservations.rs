@@ -121,7 +121,9 @@ impl<E: Env> ReservationStore for ControlReservationStore<E> {
         volume: units::VolumeId,
         state: &Reservations,
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let (store, volume, blob) = (self.clone(), VolumeId(volume.0), encode(state));
+        let store = self.clone();
+        let volume = VolumeId(volume.0);
+        let blob = encode(state);
         // Boxed, because every command in flight has space for the largest future that it may await.
         Box::pin(async move {
             match store.epoch {

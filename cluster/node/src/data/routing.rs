@@ -38,7 +38,8 @@ pub(crate) fn has_peers(state: &State) -> bool {
 /// Returns the geometry of a log-structured volume, which every gateway exports whether or not it is open.
 pub(crate) fn routed_info(state: &State, volume: &state::Volume) -> Option<VolumeInfo> {
     let Backing::Log { .. } = volume.backing else { return None };
-    let (id, block_size) = (VolumeId(volume.id.0), BlockSize::new(volume.block_size_bytes)?);
+    let id = VolumeId(volume.id.0);
+    let block_size = BlockSize::new(volume.block_size_bytes)?;
     let disk = ashlar_engine::lane::disk_info(volume.size_bytes, volume.block_size_bytes);
     let whole = volume_info(id, block_size, volume.read_only, disk);
     if state.catalog().groups().get(&volume.group())?.policy.lanes <= 1 {
@@ -203,7 +204,8 @@ impl<P: Platform> Routing<P> {
 
     /// Creates the handle of a volume, or returns `None` if it is not log-structured.
     pub fn add_path(&self, state: &State, volume: &state::Volume) -> Option<Routed<P>> {
-        let (info, group) = (routed_info(state, volume)?, state.catalog().groups().get(&volume.group())?);
+        let info = routed_info(state, volume)?;
+        let group = state.catalog().groups().get(&volume.group())?;
         let Context { env, boot, hosts, access_lease, limits, assembly_pool, .. } = &self.context;
         let stripes = Stripes::of_blocks(group.policy.lanes.max(1).into(), info.block_size);
         // The parts together must not take more of a connection than any other volume.
@@ -222,7 +224,8 @@ impl<P: Platform> Routing<P> {
         } else {
             branches.extend((0..stripes.parts()).map(|index| branch(PartKey::part(info.id, index))));
             let parts = branches[1..].iter().map(|it| it.handle.clone()).collect();
-            let (coordinator, assembly_pool) = (Some(whole), assembly_pool.clone());
+            let coordinator = Some(whole);
+            let assembly_pool = assembly_pool.clone();
             let components = Components { info, stripes, parts, coordinator, assembly_pool };
             Routed::Striped(Striped::new(env.clone(), components))
         };
@@ -282,13 +285,15 @@ impl<P: Platform> Routing<P> {
             Some(previous) => previous.replace(env.clone()),
             None => Gate::counting(env.clone(), Arc::clone(operations)),
         };
-        let (guards, observer) = (Guards { gate: gate.clone(), lease }, Observer::new(env.clone()));
+        let guards = Guards { gate: gate.clone(), lease };
+        let observer = Observer::new(env.clone());
         let home = |filter| Rc::new(Home { filter, guards: Some(guards.clone()), storage: storage.clone() });
         let handle = if self.has_had_peers.get() {
             let in_turn =
                 |throttle| InTurn::new(key.volume, watcher.clone(), throttle, observer.clone(), home(None));
             // The operations of this node's hosts have passed the rate limits on their own reactors.
-            let (forwarded, local) = (in_turn(throttle.clone()), in_turn(Throttle::new(env.clone())));
+            let forwarded = in_turn(throttle.clone());
+            let local = in_turn(Throttle::new(env.clone()));
             OwnerVolume::Ordered(self.owner.serve_split(key, forwarded, local, epoch))
         } else {
             gate.refuse_as_aborted();
@@ -520,8 +525,11 @@ impl<P: Platform> Routing<P> {
         if let Routed::Striped(striped) = &path.handle {
             striped.set_info(info);
         }
-        let (epoch, is_owner) = (group.epoch, group.owner == state.local_node());
-        let (serving, mut has_changed, mut is_foreign) = (self.serving.borrow(), false, false);
+        let epoch = group.epoch;
+        let is_owner = group.owner == state.local_node();
+        let serving = self.serving.borrow();
+        let mut has_changed = false;
+        let mut is_foreign = false;
         for Branch { key, handle, route } in &path.branches {
             handle.set_info(key.index.map_or(info, |index| {
                 let stripes = Stripes::of_blocks(path.branches.len() - 1, info.block_size);

@@ -76,7 +76,8 @@ impl VolumeSpec {
     /// # Errors
     /// The cause, if its saved reservations cannot be decoded.
     pub fn of(state: &State, volume: &ashlar_state::Volume) -> Result<Self, String> {
-        let (id, group) = (VolumeId(volume.id.0), &state.catalog().groups()[&volume.group()]);
+        let id = VolumeId(volume.id.0);
+        let group = &state.catalog().groups()[&volume.group()];
         Ok(Self {
             id,
             block_size: BlockSize::new(volume.block_size_bytes).unwrap_or(BlockSize::B4096),
@@ -175,8 +176,8 @@ impl<P: Platform> VolumeTable<P> {
             planted,
         } = setup;
         let exchange = Exchange::new(mesh.clone());
-        let (watcher, assembly_pool) =
-            (Watcher::new(scsi.tokens.watch(), env.clone()), striped::assembly_pool());
+        let watcher = Watcher::new(scsi.tokens.watch(), env.clone());
+        let assembly_pool = striped::assembly_pool();
         let routing = Routing::start(Context {
             env: env.clone(),
             assembly_pool: assembly_pool.clone(),
@@ -426,8 +427,8 @@ impl<P: Platform> VolumeTable<P> {
     /// must repeat that while [`Self::is_outdated`].
     pub(super) fn update(&self, state: &State) -> Vec<VolumeId> {
         self.routing.update(state);
-        let (mut bases_sweep, mut detached_sweep) =
-            (self.bases_sweep.borrow_mut(), self.detached_sweep.borrow_mut());
+        let mut bases_sweep = self.bases_sweep.borrow_mut();
+        let mut detached_sweep = self.detached_sweep.borrow_mut();
         let listed = state.catalog().volumes();
         if !self.listed.replace(listed.clone()).is_clone_of(listed) {
             bases_sweep.request();

@@ -338,7 +338,8 @@ impl Budget {
         disks: usize,
         device_bytes: u64,
     ) -> Result<Self, Reason> {
-        let (cores, disks) = (cores as u64, disks as u64);
+        let cores = cores as u64;
+        let disks = disks as u64;
         let mut reduced = Vec::new();
         let mut targets = TargetLimits::of(config);
         let resources = &set_aside_guest_memory(config, resources, &mut targets, &mut reduced);
@@ -370,7 +371,8 @@ impl Budget {
         }
         let limit = memory.limit;
         if memory.table_bytes < table_bytes {
-            let (usable, all) = (size(memory.table_bytes * DEVICE_BYTES_PER_TABLE_BYTE), size(device_bytes));
+            let usable = size(memory.table_bytes * DEVICE_BYTES_PER_TABLE_BYTE);
+            let all = size(device_bytes);
             reduced
                 .push(format!("memory suffices for the metadata of {usable} of the devices' {all}: {limit}"));
         }
@@ -439,7 +441,9 @@ impl Budget {
         self.planned_bytes += granted;
         self.memory_volume_bytes -= granted;
         if granted < wanted {
-            let (wanted, granted, limit) = (size(wanted), size(granted), self.memory);
+            let wanted = size(wanted);
+            let granted = size(granted);
+            let limit = self.memory;
             self.reduced.push(format!(
                 "shard rebuilds and dedup indexes may need {wanted}, but {granted} is left: {limit}"
             ));

@@ -76,7 +76,8 @@ fn class_of(directory: &Path, layers_left: usize) -> DeviceClass {
     let text =
         |file: &str| fs::read_to_string(directory.join(file)).unwrap_or_default().trim().to_ascii_lowercase();
     // Loop devices and the disks of virtio and Xen have no model.
-    let (model, vendor) = (text("device/model"), text("device/vendor"));
+    let model = text("device/model");
+    let vendor = text("device/vendor");
     let is_virtual =
         model.is_empty() || VIRTUAL_NAMES.iter().any(|it| model.contains(it) || vendor.contains(it));
     match text("queue/rotational") == "1" && !is_virtual {

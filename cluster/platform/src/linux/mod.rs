@@ -120,7 +120,8 @@ impl Machine {
     /// # Errors
     /// The reactor did not accept the task.
     pub fn spawn_control(&self, task: ControlTask) -> Result<(), NoReply> {
-        let (reactors, budget) = (self.data.reactors().to_vec(), self.budget.clone());
+        let reactors = self.data.reactors().to_vec();
+        let budget = self.budget.clone();
         let dh_worker = Arc::clone(&self.dh_worker);
         let passthrough_paths = self.passthrough_paths.clone();
         self.control.reactors()[0].spawn(move |env, _| async move {

@@ -179,7 +179,8 @@ impl Backups {
         schedule: Option<BackupSchedule>,
         time_ms: u64,
     ) -> Outcome {
-        let (all, id) = (&self.find_repository(repository)?.selectors, ScheduleId::of(selector));
+        let all = &self.find_repository(repository)?.selectors;
+        let id = ScheduleId::of(selector);
         let since_ms = all.get(&id).map(|old| old.since_ms);
         schedule.as_ref().map_or(Ok(()), check_schedule)?;
         if since_ms.is_none() && schedule.is_none() {

@@ -247,7 +247,8 @@ impl Catalog {
     /// Checks the references of clones.
     pub(crate) fn check_clones(&self) -> Result<(), String> {
         for volume in self.volumes.values() {
-            let (name, is_clone) = (&volume.name, volume.origin.is_some() || volume.parent.is_some());
+            let name = &volume.name;
+            let is_clone = volume.origin.is_some() || volume.parent.is_some();
             // A clone may outlive its snapshot and its source, so its origin need not exist.
             ensure(!is_clone || volume.backing.is_log(), || {
                 format!("the clone {name} is not log-structured")

@@ -172,7 +172,8 @@ impl Catalog {
         if other.is_none_or(|name| self.groups[name].is_encrypted() == is_encrypted) {
             return Ok(());
         }
-        let (own, other) = (adjective(is_encrypted), adjective(!is_encrypted));
+        let own = adjective(is_encrypted);
+        let other = adjective(!is_encrypted);
         Err(Reason::new(
             ApiErrorKind::Conflict,
             format!("dedup domain {domain} is {other}, but the group is {own}"),

@@ -131,7 +131,8 @@ impl Catalog {
         let apart = u64::from(LANES_MAX);
         // A group's lanes use the ids that follow its own.
         let is_taken = |id: u64| {
-            let (first, last) = (id.saturating_sub(apart - 1), id + (apart - 1));
+            let first = id.saturating_sub(apart - 1);
+            let last = id + (apart - 1);
             self.index.group_names.range(GroupId(first)..=GroupId(last)).next().is_some()
                 || tombstones.node_with_tombstone(first, last).is_some()
         };

@@ -197,7 +197,9 @@ impl Index {
     }
 
     fn owned_volume(&mut self, volume: &Volume, group: &Group, present: bool) {
-        let (id, node, size_bytes) = (volume.id, group.owner, provisioned_bytes(volume, group));
+        let id = volume.id;
+        let node = group.owner;
+        let size_bytes = provisioned_bytes(volume, group);
         if volume.is_base() {
             self.bases.set(node, id, present);
         }
@@ -296,7 +298,8 @@ impl Index {
 
     fn load(&mut self, group: &Group, present: bool) {
         for kind in group.store_kinds() {
-            let (layout, total_bytes) = (group.layout_of(kind), self.part_bytes(group, kind));
+            let layout = group.layout_of(kind);
+            let total_bytes = self.part_bytes(group, kind);
             for position in 0..layout.copysets.len() {
                 let bytes = u128::from(group.copyset_bytes(kind, total_bytes, position));
                 for node in layout.copyset_nodes(position).filter(|_| bytes > 0) {

@@ -209,7 +209,8 @@ impl Catalog {
         if let Some(base) = new.parent.and_then(|base| self.volumes.get(&base))
             && self.groups[&base.group()].is_encrypted() != is_encrypted
         {
-            let (own, other) = (adjective(is_encrypted), adjective(!is_encrypted));
+            let own = adjective(is_encrypted);
+            let other = adjective(!is_encrypted);
             return Err(conflict(format!("its source is {other}, but group {name} is {own}"))
                 .hint("a clone shares blocks with its source; copy the data through a host or a backup"));
         }

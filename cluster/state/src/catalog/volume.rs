@@ -184,7 +184,9 @@ impl Catalog {
         let volume = self.find_volume(name)?;
         check_geometry(size_bytes, volume.block_size_bytes)?;
         check_stripes(&volume.backing, size_bytes, self.groups[&volume.group()].policy.lanes)?;
-        let (id, backing, size_bytes_before) = (volume.id, volume.backing.clone(), volume.size_bytes);
+        let id = volume.id;
+        let backing = volume.backing.clone();
+        let size_bytes_before = volume.size_bytes;
         if size_bytes == size_bytes_before {
             return Ok(Vec::new());
         }
@@ -210,7 +212,8 @@ impl Catalog {
             return Err(Reason::new(ApiErrorKind::Exists, "a volume with that name already exists")
                 .hint("choose another name"));
         }
-        let (group, group_to) = (name.group(), to.group());
+        let group = name.group();
+        let group_to = to.group();
         if group != group_to {
             if self.visible_volumes_of(&group).nth(1).is_some() {
                 return Err(Reason::new(

@@ -195,7 +195,8 @@ impl<'a> Activation<'a> {
 
         let target = &self.exports.targets[name];
         let is_attached = volumes.iter().all(|(_, volume)| target.nsid_of(volume.id).is_some());
-        let (excess, obstacle) = (self.excess(target, wanted, copy), self.obstacle(target));
+        let excess = self.excess(target, wanted, copy);
+        let obstacle = self.obstacle(target);
         if let Some(cause) = obstacle.as_ref().or(excess.as_ref()).filter(|_| !is_attached) {
             self.conflicts.insert(format!("cannot export the group through target {name}: {cause}"));
             return false;
@@ -305,7 +306,8 @@ impl<'a> Activation<'a> {
 
     /// Allows `wanted` on `target` if that awaits it. Returns false after a conflict.
     fn admit(&mut self, target: &Name, wanted: &Host, may_change: bool) -> bool {
-        let (name, found) = (&wanted.name, &self.exports.targets[target]);
+        let name = &wanted.name;
+        let found = &self.exports.targets[target];
         let provenance = found.provenance.clone();
         if !self.exports.hosts_of(found).any(|own| is_same_machine(own, wanted)) {
             let Some(mut provenance) = provenance.filter(|it| may_change && it.awaited_hosts.contains(name))
@@ -342,7 +344,8 @@ impl<'a> Activation<'a> {
             };
         }
         self.check_new(name, "hosts", |project| self.exports.project_counts(project).1)?;
-        let (id, created_ms) = (self.new_id("host", name), self.site.time_ms);
+        let id = self.new_id("host", name);
+        let created_ms = self.site.time_ms;
         let Host { nqn, iqn, chap, limits, .. } = wanted.clone();
         let new = NewHost { id, name: name.clone(), nqn, iqn, chap, limits };
         self.events.extend(self.exports.create_host(&new, created_ms)?);

@@ -126,7 +126,8 @@ impl Index {
     }
 
     fn host(&mut self, host: &Host, present: bool) {
-        let (nqn, iqn) = (host.nqn.clone().map(String::from), host.iqn.clone().map(String::from));
+        let nqn = host.nqn.clone().map(String::from);
+        let iqn = host.iqn.clone().map(String::from);
         for key in [nqn, iqn, Some(host.id.to_string())].into_iter().flatten() {
             self.host_keys.set(key, host.name.clone(), present);
         }
@@ -222,7 +223,8 @@ impl Exports {
 
     /// Checks that each host has unique names, and valid credentials and limits.
     pub(crate) fn check_hosts(&self) -> Result<(), String> {
-        let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
+        let mut ids = BTreeSet::new();
+        let mut names = BTreeSet::new();
         for (name, host) in &self.hosts {
             ensure(*name == host.name, || format!("host {} is stored under the key {name}", host.name))?;
             ensure(ids.insert(host.id), || format!("host {name} has a duplicate id"))?;
@@ -289,7 +291,9 @@ impl Exports {
     }
 
     fn check_unique_targets(&self) -> Result<(), String> {
-        let (mut ids, mut serials, mut names) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut ids = BTreeSet::new();
+        let mut serials = BTreeSet::new();
+        let mut names = BTreeSet::new();
         for (name, target) in &self.targets {
             ensure(ids.insert(target.id), || format!("target {name} has a duplicate id"))?;
             ensure(serials.insert(&target.serial), || {

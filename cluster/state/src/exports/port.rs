@@ -104,7 +104,8 @@ impl Exports {
         let Some((&last, _)) = self.portals.last_key_value() else { return };
         let block_len = last.checked_next_power_of_two().unwrap_or(u16::MAX).max(BLOCK_LEN_MIN);
         let target = self.targets.get_mut(name).expect("the target exists");
-        let (id, index) = (target.id, &mut self.index);
+        let id = target.id;
+        let index = &mut self.index;
         let numbers = target.port_ids.get_or_insert_with(|| ScsiPortIds {
             ports: BTreeMap::new(),
             port_group_offset: take_id(&mut index.port_group_offsets, candidate_offsets(id)),

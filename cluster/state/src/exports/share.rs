@@ -156,7 +156,8 @@ impl Exports {
         step: &LeaseStep,
         target_id: Uuid,
     ) -> Outcome {
-        let (mut events, present) = (Vec::new(), self.shares[&volume.id].lease.clone());
+        let mut events = Vec::new();
+        let present = self.shares[&volume.id].lease.clone();
         let next = match (step, present.clone()) {
             (LeaseStep::Challenge, lease) => lease.map(|lease| ShareLease { is_challenged: true, ..lease }),
             (LeaseStep::Renew, Some(lease)) if lease.host == *host => {

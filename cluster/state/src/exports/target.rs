@@ -174,7 +174,8 @@ impl Exports {
         volume: &Volume,
         nsid: Option<u32>,
     ) -> Outcome {
-        let (name, volume) = (&volume.name, volume.id);
+        let name = &volume.name;
+        let volume = volume.id;
         let target = self.find_target(target_name)?;
         if let Some(present) = target.nsid_of(volume) {
             return if nsid.is_none_or(|wanted| wanted == present) {
@@ -234,7 +235,8 @@ impl Exports {
         target_name: &Name,
         volume: &Volume,
     ) -> Outcome {
-        let (name, volume) = (&volume.name, volume.id);
+        let name = &volume.name;
+        let volume = volume.id;
         let Some(nsid) = self.find_target(target_name)?.nsid_of(volume) else {
             return Err(Reason::new(
                 ApiErrorKind::NotFound,

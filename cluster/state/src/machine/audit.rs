@@ -126,7 +126,8 @@ impl<'a> Audit<'a> {
     }
 
     fn push(&mut self, severity: Severity, kind: &str, node: NodeId, message: String) {
-        let (time_ms, node) = (self.time_ms, self.node_name(node));
+        let time_ms = self.time_ms;
+        let node = self.node_name(node);
         self.entries.push(LogEntry {
             time_ms,
             severity,
@@ -151,12 +152,13 @@ impl<'a> Audit<'a> {
 
     /// Logs `event` if it is notable. Returns `None` if its object is gone.
     fn event(&mut self, event: &Event, proposer: Option<NodeId>) -> Option<()> {
-        let (before, after) = (self.before, self.after);
+        let before = self.before;
+        let after = self.after;
         match event {
             // A displaced request is submitted again, and logged with that outcome.
             Event::IntentEnded { intent, origin, error, is_displaced: false, .. } => {
-                let (intent, failure) =
-                    (before.intents().all().get(intent)?, error.as_ref().map(|it| it.cause.as_str()));
+                let intent = before.intents().all().get(intent)?;
+                let failure = error.as_ref().map(|it| it.cause.as_str());
                 if let Some(actor) = &intent.actor {
                     self.request(*origin, actor, &intent.action, failure);
                 }
@@ -259,12 +261,14 @@ impl<'a> Audit<'a> {
 
     /// Logs the reassignment of one slice of the groups of `node`, in at most 2 entries.
     fn failovers(&mut self, node: NodeId, events: &[Event]) {
-        let (before, after) = (self.before, self.after);
+        let before = self.before;
+        let after = self.after;
         let ids = events.iter().flat_map(|event| match event {
             Event::GroupsReassigned { groups } => groups.as_slice(),
             _ => &[],
         });
-        let (mut moved, mut ownerless) = (Vec::new(), Vec::new());
+        let mut moved = Vec::new();
+        let mut ownerless = Vec::new();
         for (name, group) in ids.filter_map(|id| after.catalog().group_by_id(*id)) {
             if after.membership().incarnation_of(group.owner).is_none() {
                 ownerless.push(name.to_string());

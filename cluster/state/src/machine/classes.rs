@@ -28,7 +28,9 @@ impl State {
     /// Applies [`Action::SetDeviceClass`](crate::Action::SetDeviceClass).
     pub(super) fn set_device_class(&mut self, id: Uuid, class: DeviceClass) -> Outcome {
         let device = self.devices.find(id)?;
-        let (node, former, is_active) = (device.node, device.class, device.state == DeviceState::Active);
+        let node = device.node;
+        let former = device.class;
+        let is_active = device.state == DeviceState::Active;
         if former == class {
             return Ok(Vec::new());
         }

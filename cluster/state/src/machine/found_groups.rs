@@ -182,8 +182,9 @@ impl State {
     fn plan_listing(&self, time_ms: u64) -> Listing {
         let mut obstacles = BTreeMap::new();
         loop {
-            let (mut catalog, mut membership, mut inserted) =
-                (self.catalog.clone(), self.membership.clone(), Vec::new());
+            let mut catalog = self.catalog.clone();
+            let mut membership = self.membership.clone();
+            let mut inserted = Vec::new();
             for (id, found) in self.history.found_groups() {
                 if obstacles.contains_key(id) {
                     continue;

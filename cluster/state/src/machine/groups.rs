@@ -220,7 +220,8 @@ impl State {
     pub(super) fn commit_layout(&mut self, name: &Name, after: Group) -> Vec<Event> {
         let before = &self.catalog.groups()[name];
         assert_eq!(before.owner, after.owner, "group {name} changes its owner within an epoch");
-        let (id, mut events) = (after.id, self.order_deletions(&before.clone(), &after));
+        let id = after.id;
+        let mut events = self.order_deletions(&before.clone(), &after);
         let revision = self.history.revise();
         self.catalog.reindex_group(name, |group| *group = Group { revision, ..after });
         events.push(self.groups_reassigned(vec![id]));
@@ -230,7 +231,8 @@ impl State {
     /// Orders each node that has a store in `before`, and not in `after`, to delete the chunks of that store.
     pub(super) fn order_deletions(&mut self, before: &Group, after: &Group) -> Vec<Event> {
         let of_kind = |kind| {
-            let (old, new) = (before.layout_of(kind), after.layout_of(kind));
+            let old = before.layout_of(kind);
+            let new = after.layout_of(kind);
             let losers = old.nodes().filter(|node| old.stores_on(*node) & !new.stores_on(*node) != 0);
             losers.map(move |node| (node, Tombstone::of_stores(after, kind)))
         };
@@ -303,7 +305,8 @@ impl State {
     /// Starts a new epoch of the groups `names`, and fails their intents for `cause`. One without a live owner gets
     /// another, if possible.
     pub(super) fn reopen_groups(&mut self, names: &[Name], cause: &str) -> Vec<Event> {
-        let (mut events, mut groups) = (Vec::new(), Vec::new());
+        let mut events = Vec::new();
+        let mut groups = Vec::new();
         for name in names {
             let started = self.intents.next_of(self.catalog.groups()[name].owner).map(|intent| intent.id);
             events.extend(self.fail_group_intents(name, started, cause));

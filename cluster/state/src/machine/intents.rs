@@ -52,7 +52,8 @@ impl State {
     /// # Errors
     /// If the action is no longer valid. Its node must then finish the intent with that error.
     pub fn preview(&self, intent: &Intent) -> Result<Preview, ApiError> {
-        let (action, epoch) = (&intent.action, self.catalog.epoch_of(&self.devices, &intent.action));
+        let action = &intent.action;
+        let epoch = self.catalog.epoch_of(&self.devices, &intent.action);
         self.placer()
             .check_authority(intent.node, action, epoch)
             .and_then(|()| self.seen_from(intent.node).rehearse(action, intent.created_ms))
@@ -62,7 +63,8 @@ impl State {
 
     /// Applies `action` with provisional values to a copy of the state.
     fn rehearse(&self, action: &Action, time_ms: u64) -> Result<(State, Vec<Event>), Reason> {
-        let (mut after, action) = (self.clone(), self.provisional(action.clone()));
+        let mut after = self.clone();
+        let action = self.provisional(action.clone());
         let events = after.transition(self.local_node(), time_ms, |state| state.execute(&action, time_ms))?;
         Ok((after, events))
     }
@@ -154,7 +156,8 @@ impl State {
         placement: &Placement,
         time_ms: u64,
     ) -> Outcome {
-        let (node, group) = (self.local_node(), self.catalog.group_of_action(&self.devices, action));
+        let node = self.local_node();
+        let group = self.catalog.group_of_action(&self.devices, action);
         // A request that would be refused, or would change nothing, is answered without involving its node.
         let (_, events) = self.rehearse(action, time_ms).map_err(|mut reason| {
             if node != origin {

@@ -25,7 +25,8 @@ impl State {
         time_ms: u64,
     ) -> Result<(), Reason> {
         cluster.check()?;
-        let (mut after, id) = (self.clone(), bootstrap_node.node_id);
+        let mut after = self.clone();
+        let id = bootstrap_node.node_id;
         after.begin_recovery(None);
         if !after.history.is_recovering() {
             let wrapped = || Reason::new(ApiErrorKind::Invalid, "the key of a new cluster's CA is wrapped");
@@ -55,7 +56,8 @@ impl State {
             (Some(former), Some(own)) if former != own => return Err(JoinError::OtherCluster.into()),
             _ => {}
         }
-        let (mut after, node) = (self.clone(), new.node_id);
+        let mut after = self.clone();
+        let node = new.node_id;
         let former = self.membership.find_node(&new.name).ok().map(|it| it.node_id);
         let mut events = former.map_or_else(Vec::new, |former| {
             after.vacate(former, &format!("node {} was reinstalled", new.name), time_ms)

@@ -86,9 +86,11 @@ impl State {
 
     /// Ends the operations that have nothing left to do, and gives each of the others to the node that must run it.
     pub(super) fn settle_operations(&mut self, time_ms: u64) -> Vec<Event> {
-        let (before, mut events) = (self.operations.clone(), Vec::new());
+        let before = self.operations.clone();
+        let mut events = Vec::new();
         for operation in before.running() {
-            let (id, node) = (operation.id, operation.runner());
+            let id = operation.id;
+            let node = operation.runner();
             let end = match &operation.kind {
                 OperationKind::DrainNode { .. } if self.catalog.stored_group_count(node) == 0 => {
                     Some((OperationState::Done, None))
@@ -116,8 +118,8 @@ impl State {
         let mut events = self.membership.change_service(node, |it| it.draining = draining)?;
         if draining && !events.is_empty() {
             let kind = OperationKind::DrainNode { name: self.membership.node_name(node) };
-            let (operation, load) =
-                (self.operations.start(kind, [node].into(), time_ms), self.placer().node_load(node));
+            let operation = self.operations.start(kind, [node].into(), time_ms);
+            let load = self.placer().node_load(node);
             let total_bytes = load.bytes.saturating_add(load.draining_bytes);
             let progress = OperationProgress { total_bytes, ..OperationProgress::default() };
             self.operations.record(operation, OperationReport { progress, ..OperationReport::default() });
@@ -165,7 +167,8 @@ impl State {
 
     /// Starts, updates or ends the transfer into `group` after a change of its mirror, whose epoch fences the worker.
     pub(super) fn follow_transfer(&mut self, group: &Name, time_ms: u64) -> Vec<Event> {
-        let (subject, runner) = (Subject::Mirror(group.clone()), self.mirror_runner(group));
+        let subject = Subject::Mirror(group.clone());
+        let runner = self.mirror_runner(group);
         let mirror = self.mirrors.all().get(group);
         let incoming = mirror.and_then(|it| it.progress.incoming.as_ref());
         let mut events = Vec::new();
@@ -179,7 +182,9 @@ impl State {
         }
         let Some((mirror, incoming)) = mirror.zip(incoming) else { return events };
         let id = self.operations.of(&subject).map(|it| it.id).unwrap_or_else(|| {
-            let (group, remote, point) = (group.clone(), mirror.remote.clone(), incoming.name.clone());
+            let group = group.clone();
+            let remote = mirror.remote.clone();
+            let point = incoming.name.clone();
             self.operations.start(
                 OperationKind::MirrorTransfer { group, remote, point },
                 [runner].into(),
@@ -217,7 +222,8 @@ impl State {
 
     /// Records the end of the local node's part of an operation, and applies its result.
     pub(super) fn finish_operation(&mut self, id: u64, failure: Option<&str>, time_ms: u64) -> Outcome {
-        let (node, operation) = (self.local_node(), self.operations.find(id)?.clone());
+        let node = self.local_node();
+        let operation = self.operations.find(id)?.clone();
         // These end when the state shows that their work is done.
         let ends_by_itself = match operation.kind {
             OperationKind::MirrorTransfer { .. } => true,

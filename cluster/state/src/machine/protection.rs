@@ -598,7 +598,8 @@ impl State {
 
     /// Deletes a set with its objects. One that an operator has put to another use refuses that, and stays.
     fn delete_temporaries(&mut self, tag: &Name, volume: &VolumeName, keep_volume: bool) -> Vec<Event> {
-        let (group, mut events) = (volume.group(), Vec::new());
+        let group = volume.group();
+        let mut events = Vec::new();
         if self.temporaries.remove(tag).is_some() {
             // The devices then reveal an earlier copy of the state, in which the set would expire.
             self.history.revise();

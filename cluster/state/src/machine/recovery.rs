@@ -140,7 +140,8 @@ impl State {
 
     pub(super) fn apply_recovery(&mut self, action: &RecoveryAction, time_ms: u64) -> Outcome {
         // The steps are rare, and on a copy none can fail halfway.
-        let (mut after, node) = (self.clone(), self.local_node());
+        let mut after = self.clone();
+        let node = self.local_node();
         let mut events = match action {
             RecoveryAction::Offer { offset, text, is_last } => {
                 let recovery = after.history.recovery_mut()?;
@@ -358,7 +359,8 @@ impl State {
         let Some((name, group)) = self.catalog.group_by_id(id).filter(|(_, it)| it.is_unconfirmed) else {
             return Ok(Vec::new());
         };
-        let (name, mut unlisted) = (name.clone(), unlisted.clone());
+        let name = name.clone();
+        let mut unlisted = unlisted.clone();
         // The operator may have deleted these since the recovery, while the group was not open.
         let is_wanted = |volume: &VolumeId| self.tombstones.check_not_deleted(volume.0).is_ok();
         unlisted.volumes.retain(|volume, _| is_wanted(volume));
@@ -518,10 +520,8 @@ impl State {
             }
             (Some(cut), _) => {
                 let current = group.replica_nodes().filter(|node| *node != cut.node);
-                let (other, current) = (
-                    self.membership.node_name(cut.node),
-                    current.map(|it| self.membership.node_name(it)).collect(),
-                );
+                let other = self.membership.node_name(cut.node);
+                let current = current.map(|it| self.membership.node_name(it)).collect();
                 return Err(conflict(format!(
                     "it has two histories: on {other}, and on {}",
                     list_names(current)

@@ -41,7 +41,8 @@ impl State {
     /// proportion to the number of hosts.
     #[must_use]
     pub fn without_plain_secrets(&self) -> Self {
-        let (mut copy, key) = (self.clone(), self.tag_key());
+        let mut copy = self.clone();
+        let key = self.tag_key();
         for holder in self.holders_of_plain_secrets() {
             for (index, secret) in copy.secrets_mut(&holder).into_iter().enumerate() {
                 // Without a key, a trace that depends on the secret would let a thief test guesses.

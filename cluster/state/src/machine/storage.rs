@@ -44,7 +44,8 @@ impl State {
     /// node, so all these are now on the local node too. Takes linear time, and may fail halfway.
     fn move_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
         let device = self.devices.remove(new.id);
-        let (from, to) = (device.node, self.local_node());
+        let from = device.node;
+        let to = self.local_node();
         if device.state == DeviceState::Draining {
             return Err(conflict(format!("node {} is draining it", self.membership.node_name(from)))
                 .hint("first cancel that; `ashlar operation list` shows it"));
@@ -116,7 +117,8 @@ impl State {
                 && !self.devices.active(device.node).any(|it| it.id != id && class.includes(it.class))
         };
         if let Some(class) = self.catalog.store_classes(device.node).find(is_last) {
-            let (node, own) = (self.membership.node_name(device.node), device.class);
+            let node = self.membership.node_name(device.node);
+            let own = device.class;
             let waits = |group: &Group| {
                 group.misplaced_stores().any(|it| it.node == device.node && group.class_of(it) == class)
             };
@@ -237,7 +239,9 @@ impl State {
             new,
         )?;
         let labels = self.catalog.labels_with(new)?;
-        let (name, node, mut events) = (new.name.group(), self.local_node(), Vec::new());
+        let name = new.name.group();
+        let node = self.local_node();
+        let mut events = Vec::new();
         match self.catalog.groups().contains_key(&name) {
             true => events.extend(self.catalog.set_labels(&name, labels)),
             // Only a command that is applied at once gets here. An intent creates the group when it is queued.
@@ -261,7 +265,8 @@ impl State {
         }
         self.catalog.check_rename(&self.intents, name, to)?;
         self.check_not_temporary(&to.group(), crate::name_in_group(to))?;
-        let (group, group_to) = (name.group(), to.group());
+        let group = name.group();
+        let group_to = to.group();
         let events = match group == group_to {
             true => vec![Event::VolumeRenamed { volume: id, from: name.clone() }],
             false => self.rename_group(&group, &group_to)?,
@@ -294,7 +299,8 @@ impl State {
     pub(super) fn detach_snapshot(&mut self, target: &Name, from: &SnapshotVolumeName) -> Outcome {
         let namespaces = self.exports.find_target(target)?.namespaces.values();
         // By name, because a recovery may have found the snapshot to be lost.
-        let (exact, prefix) = (from.to_string(), format!("{from}/"));
+        let exact = from.to_string();
+        let prefix = format!("{from}/");
         let mut found = namespaces.map(|id| &self.catalog.volumes()[id]).filter(|it| {
             let name = self.catalog.exported_name(it);
             it.is_attachment && (name == exact || name.starts_with(&prefix))
@@ -410,7 +416,8 @@ impl State {
     /// those that a backup or a mirror holds. The last volume deletes its group.
     pub(super) fn delete_volume(&mut self, name: &VolumeName) -> Outcome {
         let volume = self.catalog.volume(name).map_or_else(|| self.catalog.find_volume(name), Ok)?;
-        let (id, group) = (volume.id, name.group());
+        let id = volume.id;
+        let group = name.group();
         self.catalog.check_unused_base(volume)?;
         self.catalog.groups()[&group].snapshots_of(id).try_for_each(|it| check_deletable(&group, it))?;
         self.exports.check_not_shared(volume)?;

@@ -219,7 +219,8 @@ impl Membership {
             let cause = format!("the node is already initialized as {}", existing.name);
             return Err(Reason::new(ApiErrorKind::Exists, cause));
         }
-        let (node_id, profile) = (node, NodeProfile::default());
+        let node_id = node;
+        let profile = NodeProfile::default();
         self.store_node(Node {
             node_id,
             id,
@@ -398,7 +399,9 @@ impl Membership {
 
     /// Checks that the nodes are valid and distinct, and that only members have an incarnation.
     pub(crate) fn check_nodes(&self) -> Result<(), String> {
-        let (mut names, mut ids, mut keys) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut ids = BTreeSet::new();
+        let mut keys = BTreeSet::new();
         let mut slots = BTreeSet::new();
         for (id, node) in &self.nodes {
             let name = &node.name;

@@ -67,7 +67,8 @@ impl Membership {
     /// Applies an `action` of the node `local`. `unaware` are the remotes that may not trust every authority.
     pub(crate) fn rotate(&mut self, local: NodeId, action: &RotationAction, unaware: Vec<String>) -> Outcome {
         let rotations = self.rotations().ok_or_else(not_initialized)?.clone();
-        let (own, next_step) = (self.key_rotation(local), rotations.step + 1);
+        let own = self.key_rotation(local);
+        let next_step = rotations.step + 1;
         let mut events = vec![Event::RotationChanged];
         match (action, rotations.ca) {
             (RotationAction::PrepareCa { certificate, key }, None) => self.prepare_ca(certificate, key)?,

@@ -31,7 +31,8 @@ impl Membership {
         let (Change::Submit { action, .. } | Change::Finish { result: Ok(action), .. }) = change else {
             return Ok(());
         };
-        let (version, current) = (action.cluster_version(), self.cluster_version());
+        let version = action.cluster_version();
+        let current = self.cluster_version();
         if current >= version {
             return Ok(());
         }

@@ -76,7 +76,8 @@ impl Mirrors {
 
     /// Brings the record and the labels of `group` in line with the role of its mirror, if it has one.
     pub(crate) fn align_exports(&mut self, catalog: &mut Catalog, group: &Name) -> Option<Event> {
-        let (role, record) = (self.all().get(group)?.role, self.exports_of(group)?);
+        let role = self.all().get(group)?.role;
+        let record = self.exports_of(group)?;
         let labels = record.labels.clone().filter(|_| catalog.groups().contains_key(group));
         let is_stepping_down = matches!(role, MirrorRole::HandingOver | MirrorRole::Demoting);
         let is_cancelled = record.is_activation_due && role != MirrorRole::Promoting;
@@ -85,8 +86,8 @@ impl Mirrors {
                 record.is_activation_due &= !is_cancelled;
                 record.labels.take_if(|_| labels.is_some());
                 if is_stepping_down {
-                    let (shares_secrets, detached) =
-                        (record.shares_secrets, std::mem::take(&mut record.detached));
+                    let shares_secrets = record.shares_secrets;
+                    let detached = std::mem::take(&mut record.detached);
                     *record = MirrorExports { shares_secrets, detached, ..MirrorExports::default() };
                 }
             });
@@ -110,7 +111,8 @@ impl Mirrors {
             let uuid = volume.id.0.simple().to_string();
             for (name, nsid) in exports.attachments(volume.id) {
                 if !name.as_str().contains(&uuid) {
-                    let (target, target_id) = (name.clone(), exports.targets()[name].id);
+                    let target = name.clone();
+                    let target_id = exports.targets()[name].id;
                     found.insert((name, nsid), Attachment { target, target_id, nsid, volume: volume.id });
                 }
             }
@@ -146,7 +148,8 @@ impl Mirrors {
         keys: &KeyRing,
         group: &Name,
     ) -> Result<GroupDescription, Reason> {
-        let (mirror, record) = (self.find(group)?, self.exports_of(group));
+        let mirror = self.find(group)?;
+        let record = self.exports_of(group);
         let labels = catalog.find_group(group)?.labels.clone();
         let mut copy = ExportCopy::default();
         for Attachment { target: name, nsid, volume, .. } in self.attachments(catalog, exports, group) {
@@ -206,7 +209,8 @@ fn check_space<'a>(
 ) -> Result<(), Reason> {
     // The project need not exist here: its tenant is one of the remote.
     let project = ProjectName::of(group.as_str());
-    let (mut free_bytes, mut held_bytes) = (SHARED_COPY_BYTES, 0);
+    let mut free_bytes = SHARED_COPY_BYTES;
+    let mut held_bytes = 0;
     for (other, bytes) in others {
         let bytes = bytes.saturating_sub(RESERVED_COPY_BYTES);
         free_bytes = free_bytes.saturating_sub(bytes);

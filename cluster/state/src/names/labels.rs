@@ -165,7 +165,8 @@ impl Term {
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, Term { key, value, is_negated }) in self.0.iter().enumerate() {
-            let (comma, not) = (if index > 0 { "," } else { "" }, if *is_negated { "!" } else { "" });
+            let comma = if index > 0 { "," } else { "" };
+            let not = if *is_negated { "!" } else { "" };
             match value {
                 Some(value) => write!(f, "{comma}{key}{not}={value}")?,
                 None => write!(f, "{comma}{not}{key}")?,

@@ -210,7 +210,8 @@ impl<'a> Placer<'a> {
         if count(filter.class) >= needed.into() {
             return Ok(());
         }
-        let (name, class) = (self.membership.node_name(node), filter.class);
+        let name = self.membership.node_name(node);
+        let class = filter.class;
         let cause = format!(
             "it needs {needed} active devices of class {class}, but node {name} has {}",
             count(class)
@@ -247,7 +248,8 @@ impl<'a> Placer<'a> {
                     .hint(format!("first run `ashlar group unpin {name}`"))
             })?;
         }
-        let (class, node_selector) = (filter.class, filter.nodes.cloned());
+        let class = filter.class;
+        let node_selector = filter.nodes.cloned();
         let mut after = Group { class, node_selector, ..group.revised() };
         for kind in group.store_kinds() {
             after

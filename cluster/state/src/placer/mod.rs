@@ -66,7 +66,8 @@ impl Placer<'_> {
     /// Returns the bit mask of the stores of one `kind` that work and that, as far as the state knows, have all their data or
     /// get it from stores that work.
     pub fn complete_stores(&self, group: &Group, kind: StoreKind) -> u64 {
-        let (layout, working) = (group.layout_of(kind), self.working_stores(group, kind));
+        let layout = group.layout_of(kind);
+        let working = self.working_stores(group, kind);
         let has_sources = |number| layout.moves_to(number).all(|(it, _)| working >> it.from & 1 == 1);
         working & !group.usage.incomplete_of(kind) & layout.mask_of(|store| has_sources(store.number))
     }

@@ -116,7 +116,8 @@ impl Placer<'_> {
             let node = owner.map_or_else(|| self.place(new, proposer, placement), Ok)?;
             return self.plan_on_devices(new, node).map(Some);
         }
-        let (erasure_code, filter) = (new.erasure_code, self.filter_for(new, &failure_domain, None));
+        let erasure_code = new.erasure_code;
+        let filter = self.filter_for(new, &failure_domain, None);
         self.check_new_filter(new, filter)?;
         erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, &failure_domain, filter))?;
         let replicas =
@@ -285,8 +286,10 @@ impl Placer<'_> {
         kind: StoreKind,
         is_up: impl Fn(NodeId) -> bool,
     ) -> Result<(), Reason> {
-        let (domain, filter) = (&group.failure_domain, group.filter());
-        let (size, kept) = (group.copyset_size(kind), nodes.len());
+        let domain = &group.failure_domain;
+        let filter = group.filter();
+        let size = group.copyset_size(kind);
+        let kept = nodes.len();
         let added = self.add_nodes(nodes, kind, size, domain, filter, Some((group, given)), is_up);
         nodes[kept..].iter().for_each(|node| *given.entry(*node).or_default() += 1);
         match (added, group.policy.erasure_code) {
@@ -314,7 +317,8 @@ impl Placer<'_> {
             return Ok(());
         }
         let (group, given) = existing.unzip();
-        let (class, pending_bytes) = (filter.class, self.pending_bytes(filter.class));
+        let class = filter.class;
+        let pending_bytes = self.pending_bytes(filter.class);
         // With several classes, the share of one class does not follow the ranking.
         let is_ranked = self.devices.classes().len() == 1;
         let limit = domain.stores_per_domain(kind, size);

@@ -89,7 +89,8 @@ impl Placer<'_> {
         code: Option<ErasureCode>,
         domain: Option<&FailureDomain>,
     ) -> Result<(Policy, FailureDomain), Reason> {
-        let (before, own) = (group.policy, &group.failure_domain);
+        let before = group.policy;
+        let own = &group.failure_domain;
         let requested = requested_replicas(replicas, code, own)?;
         let spreads = own.is_device()
             && requested.is_some_and(|replicas| replicas > before.replicas)
@@ -143,8 +144,9 @@ impl Placer<'_> {
     /// Sets the copysets of one `kind` of `after`, which is `group` with another policy or failure domain. The stores that lose
     /// their places leave once the owner has moved, converted or verified their data.
     fn assign_copysets(&self, group: &Group, kind: StoreKind, after: &mut Group) -> Result<(), Reason> {
-        let (old, is_replicas, mut copysets) =
-            (group.layout_of(kind), kind == StoreKind::Replicas, Vec::new());
+        let old = group.layout_of(kind);
+        let is_replicas = kind == StoreKind::Replicas;
+        let mut copysets = Vec::new();
         let mut given = BTreeMap::new();
         for position in 0..old.copysets.len().max(1) {
             let mut copyset = match copysets.first() {
@@ -167,7 +169,8 @@ impl Placer<'_> {
             let mut added =
                 copyset.iter().copied().filter(|number| old.copyset(position).all(|it| it.number != *number));
             for store in old.copyset(position).filter(|store| !copyset.contains(&store.number)) {
-                let (to, bytes) = (added.next(), self.catalog.copyset_bytes(group, kind, position));
+                let to = added.next();
+                let bytes = self.catalog.copyset_bytes(group, kind, position);
                 self.check_is_up(
                     to.and_then(|to| after.layout_of(kind).store(to)).filter(|_| is_replicas),
                     "",
@@ -213,7 +216,8 @@ impl Placer<'_> {
         position: usize,
         after: &Group,
     ) -> Result<Vec<u8>, Reason> {
-        let (layout, is_replicas) = (group.layout_of(kind), kind == StoreKind::Replicas);
+        let layout = group.layout_of(kind);
+        let is_replicas = kind == StoreKind::Replicas;
         let complete = self.complete_stores(group, kind);
         let lagging = if is_replicas { self.lagging_stores(group) } else { layout.receiving_stores() };
         let mut stores: Vec<_> = layout.copyset(position).collect();

@@ -85,7 +85,8 @@ impl Placer<'_> {
         }
         match (owner, wanted, action) {
             (Some(owner), Some(wanted), _) if owner != wanted => {
-                let (owner, wanted) = (self.membership.node_name(owner), self.membership.node_name(wanted));
+                let owner = self.membership.node_name(owner);
+                let wanted = self.membership.node_name(wanted);
                 let cause = format!("its group is on node {owner}, not on node {wanted}");
                 Err(Reason::new(ApiErrorKind::Conflict, cause)
                     .hint(format!("choose another group, or specify --node {owner}")))
@@ -99,7 +100,8 @@ impl Placer<'_> {
     /// Returns true if `new` creates a group, and `node` is a suitable owner of it: it has a lease, the labels, enough
     /// devices of the class and a failure domain, and is neither full, draining nor in maintenance.
     pub fn is_suitable_owner(&self, node: &Node, new: &NewVolume) -> bool {
-        let (id, group) = (node.node_id, new.name.group());
+        let id = node.node_id;
+        let group = new.name.group();
         let filter = self.filter_for(new, new.failure_domain.as_ref().unwrap_or(&FailureDomain::Node), None);
         let devices = self.devices.active_count(id, filter.class);
         let fits_domain = new.failure_domain.as_ref().is_none_or(|domain| match domain.is_device() {

@@ -20,7 +20,8 @@ pub(super) fn too_many_stores() -> Reason {
 impl Placer<'_> {
     /// Checks that the owner of the group `name` can hand it over to the other node `to`.
     pub(crate) fn check_move(&self, name: &Name, to: NodeId) -> Result<(), Reason> {
-        let (group, node) = (&self.catalog.groups()[name], self.membership.node_name(to));
+        let group = &self.catalog.groups()[name];
+        let node = self.membership.node_name(to);
         self.check_admits(group, to)?;
         if !group.is_replica_node(to) {
             let nodes: Vec<_> = group.replica_nodes().map(|node| self.membership.node_name(node)).collect();
@@ -97,8 +98,9 @@ impl Placer<'_> {
         to: NodeId,
         cause: MoveCause,
     ) -> Result<Group, Reason> {
-        let (name, layout, noun) =
-            (|node| self.membership.node_name(node), group.layout_of(kind), kind.noun());
+        let name = |node| self.membership.node_name(node);
+        let layout = group.layout_of(kind);
+        let noun = kind.noun();
         let position = layout.copysets_with(from).nth(skip.into());
         let (Some(store), Some(position)) = (layout.regular_store(from), position) else {
             return Err(conflict(format!("node {} has no {noun} to hand over", name(from))));
@@ -244,8 +246,8 @@ impl Placer<'_> {
             }
         }
         for kind in group.store_kinds() {
-            let (excluded, owner) =
-                (after.layout_of(kind).mask_of(|store| !after.admits(store.node)), after.owner);
+            let excluded = after.layout_of(kind).mask_of(|store| !after.admits(store.node));
+            let owner = after.owner;
             for store in after.layout_mut(kind).stores.iter_mut().filter(|it| excluded >> it.number & 1 == 1)
             {
                 if store.node == from {
@@ -275,14 +277,16 @@ impl Placer<'_> {
         kind: StoreKind,
         nodes: &[NodeId],
     ) -> Result<Group, Reason> {
-        let (before, size) = (group.layout_of(kind), group.copyset_size(kind));
+        let before = group.layout_of(kind);
+        let size = group.copyset_size(kind);
         if before.copysets.is_empty() {
             return Err(conflict(format!("it stores no {}s", kind.noun())));
         }
         if nodes.len() != usize::from(size) {
             return Err(conflict(format!("a copyset of it needs {size} nodes")));
         }
-        let (mut after, mut copyset) = (group.revised(), Vec::new());
+        let mut after = group.revised();
+        let mut copyset = Vec::new();
         for &node in nodes {
             self.membership.check_member(node)?;
             if before.regular_store(node).is_none_or(|store| store.misplaced.is_some()) {
@@ -351,7 +355,9 @@ impl Placer<'_> {
         if kind == StoreKind::Replicas && self.lacks_minimum(group) {
             return None;
         }
-        let (before, mut after, mut given) = (group.layout_of(kind), group.revised(), BTreeMap::new());
+        let before = group.layout_of(kind);
+        let mut after = group.revised();
+        let mut given = BTreeMap::new();
         for position in 0..before.copysets.len() {
             let Some(store) = before.copyset(position).find(|store| store.node == lost) else { continue };
             let mut nodes: Vec<_> = before.copyset_nodes(position).filter(|node| *node != lost).collect();

@@ -57,7 +57,8 @@ impl Pass<'_> {
     /// Moves one shard or replica off `node` if that improves the balance. With `is_direct`, both nodes must
     /// also move towards the `mean` utilisation, and end at most half of [`SPREAD_LEVEL`] beyond it.
     fn shed(&mut self, node: NodeId, mean: u64, is_direct: bool) {
-        let (state, source) = (self.state, self.node(node));
+        let state = self.state;
+        let source = self.node(node);
         let high = source.level();
         if is_direct && high <= mean {
             return;
@@ -70,8 +71,8 @@ impl Pass<'_> {
             // Two kinds of store stay where they are. A small group has several copysets only because it has
             // outgrown a node, which it is then meant to fill. And the owner of a wide group stays in its
             // copysets, so that it reads from its own disks.
-            let (is_wide, is_replica) =
-                (group.used_bytes(kind) > self.settings.spread_bytes, kind == StoreKind::Replicas);
+            let is_wide = group.used_bytes(kind) > self.settings.spread_bytes;
+            let is_replica = kind == StoreKind::Replicas;
             let is_bound =
                 group.layout_of(kind).copysets.len() > 1 && (!is_wide || (is_replica && node == group.owner));
             let must_stay = is_bound || (is_replica && group.preferred_owner() == Some(node));
@@ -134,7 +135,8 @@ impl Pass<'_> {
                     && self.may_optimise(name, group)
                     && self.is_at_rest(group)
                 {
-                    let (from, owned) = (state.membership().node_name(node), self.node(to).owned);
+                    let from = state.membership().node_name(node);
+                    let owned = self.node(to).owned;
                     let reason = format!(
                         "node {from} owns {} groups, and node {} {owned}",
                         source.owned,

@@ -114,7 +114,9 @@ impl<'a> Pass<'a> {
         if self.unsatisfiable.get(&domains).is_some_and(|level| *level >= request.level_max) {
             return Search::NoDomain;
         }
-        let (mut result, mut has_domain, mut level_max) = (Search::NoDomain, false, request.level_max);
+        let mut result = Search::NoDomain;
+        let mut has_domain = false;
+        let mut level_max = request.level_max;
         // The emptiest node comes first, so the first node that passes all tests is the best. Until then,
         // `result` has the most hopeful reason for a failure, by which the caller waits or relaxes its
         // request.
@@ -135,8 +137,8 @@ impl<'a> Pass<'a> {
             // A destination needs at least one free byte, even for a copyset without data. The exception is a
             // node that already has a complete store of the group, and so takes its new chunks anyway. If
             // that store still lacks data, the owner may have to put some of that data on this copyset.
-            let (store, usage) =
-                (request.group.layout_of(request.kind).regular_store(node), &request.group.usage);
+            let store = request.group.layout_of(request.kind).regular_store(node);
+            let usage = &request.group.usage;
             let is_in_use = store.is_some_and(|it| usage.incomplete_of(request.kind) >> it.number & 1 == 0);
             if view.free_bytes(percent_max) < bytes.max(u64::from(!is_in_use)) || !accepts(view) {
                 result = if result == Search::Busy { result } else { Search::NoSpace };
@@ -217,7 +219,8 @@ impl<'a> Pass<'a> {
 
     /// Returns the constraints that the remaining nodes of the copyset put on the destination of `request`.
     fn domains(&self, request: Request<'_>) -> Domains<'a> {
-        let (state, group) = (self.state, request.group);
+        let state = self.state;
+        let group = request.group;
         // The result outlives the group of the request, which may be a copy.
         let (_, committed) = state.catalog().group_by_id(group.id).expect("the group exists");
         let selector = committed.node_selector.as_ref();
@@ -229,7 +232,8 @@ impl<'a> Pass<'a> {
                 .filter(|it| !it.removed)
                 .and_then(|it| group.failure_domain.of(it))
         };
-        let (layout, limit) = (group.layout_of(request.kind), group.stores_per_domain(request.kind));
+        let layout = group.layout_of(request.kind);
+        let limit = group.stores_per_domain(request.kind);
         let others = layout.copyset_nodes(request.position());
         let used: Vec<_> = others.filter(|node| *node != request.from).filter_map(of).collect();
         let is_taken = |domain: &&str| used.iter().filter(|other| *other == domain).count() >= limit;

@@ -105,7 +105,8 @@ impl State {
     /// # Errors
     /// If the scenario names an unknown node or describes an invalid one.
     pub fn forecast_with(&self, scenario: &Scenario, settings: &PlannerSettings) -> Result<Forecast, Reason> {
-        let (mut state, mut forecast) = (self.clone(), Forecast::default());
+        let mut state = self.clone();
+        let mut forecast = Forecast::default();
         // No node acts on this copy, so unfinished work would keep its groups from ever becoming idle.
         state.finish_reassignments();
         state.complete_pending_work();
@@ -160,7 +161,8 @@ impl State {
         }
         forecast.at_risk = risks.into_values().collect();
         for &node in state.membership.nodes().keys() {
-            let (before, after) = (self.placer().node_load(node), state.placer().node_load(node));
+            let before = self.placer().node_load(node);
+            let after = state.placer().node_load(node);
             if (before, after) != Default::default() {
                 let effect = forecast.nodes.entry(node).or_default();
                 (effect.before, effect.after) = (before, after);
@@ -224,7 +226,8 @@ impl State {
         settings: &PlannerSettings,
         forecast: &mut Forecast,
     ) -> BTreeMap<Name, &'static str> {
-        let (mut seen, mut idle_passes) = (Observations::default(), 0);
+        let mut seen = Observations::default();
+        let mut idle_passes = 0;
         for _ in 0..PASSES_MAX {
             let proposed = Pass::run(self, &seen, settings);
             let mut has_changed = false;
@@ -291,7 +294,8 @@ impl State {
         let regular = layout.mask_of(|store| store.role == StoreRole::Regular);
         let sources =
             crate::store_mask(layout.moves.iter().map(|it| it.from)) | layout.mask_of(Store::is_leaving);
-        let (working, receiving) = (self.placer().working_stores(group, kind), layout.receiving_stores());
+        let working = self.placer().working_stores(group, kind);
+        let receiving = layout.receiving_stores();
         let broken: Vec<_> = layout.copyset_masks().filter(|copyset| copyset & !working != 0).collect();
         let is_stalled = match kind {
             // A segment keeps its former replica until it is on a whole copyset. Each shard moves by itself.
@@ -318,7 +322,8 @@ impl State {
     fn spill(&mut self, name: &Name, kind: StoreKind) {
         let count = self.catalog.groups()[name].layout_of(kind).copysets.len();
         for (from, to) in (0..count).flat_map(|from| (0..count).map(move |to| (from, to))) {
-            let (group, placer) = (&self.catalog.groups()[name], self.placer());
+            let group = &self.catalog.groups()[name];
+            let placer = self.placer();
             let layout = group.layout_of(kind);
             // A node that is in both copysets keeps its replica, so only the other nodes gain or lose data.
             let only_in = |one, other| {
@@ -377,11 +382,10 @@ impl State {
             for other in group.nodes().filter(is_absent) {
                 after.membership.set_incarnation(other, None);
             }
-            let (left, needed) = (after.placer().complete_replicas(group), group.policy.min_replicas);
-            let (shards, data) = (
-                after.placer().complete_count(group, StoreKind::Shards),
-                group.stores_needed_for_reads(StoreKind::Shards),
-            );
+            let left = after.placer().complete_replicas(group);
+            let needed = group.policy.min_replicas;
+            let shards = after.placer().complete_count(group, StoreKind::Shards);
+            let data = group.stores_needed_for_reads(StoreKind::Shards);
             let cause = if left < needed {
                 format!("group {name} would have {left} complete replicas, but writes need {needed}")
             } else if shards < data {
@@ -494,7 +498,8 @@ impl State {
             });
             free.reduce(u64::saturating_add)
         };
-        let (mut total_bytes, mut shortfall) = (0_u64, 0);
+        let mut total_bytes = 0_u64;
+        let mut shortfall = 0;
         for ((domain, size, per_domain, filter), bytes) in needs {
             let domains: BTreeSet<_> =
                 placer.suitable_nodes(filter).filter_map(|node| domain.of(node)).collect();

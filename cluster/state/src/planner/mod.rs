@@ -108,7 +108,8 @@ const BOUNCE_DOUBLINGS_MAX: u32 = 8;
 
 impl History {
     fn new(incarnation: Option<u64>, lacking: usize, owned: usize, now_ms: u64) -> Self {
-        let (handed_over_at_ms, gained_at_ms) = (None, None);
+        let handed_over_at_ms = None;
+        let gained_at_ms = None;
         Self { incarnation, lacking, since_ms: now_ms, owned, handed_over_at_ms, gained_at_ms, bounces: 0 }
     }
 
@@ -140,8 +141,8 @@ impl Observer {
         self.passes += 1;
         self.nodes.retain(|node, _| state.membership().nodes().contains_key(node));
         for &node in state.membership().nodes().keys() {
-            let (incarnation, owned) =
-                (state.membership().incarnation_of(node), state.catalog.owned_count(node));
+            let incarnation = state.membership().incarnation_of(node);
+            let owned = state.catalog.owned_count(node);
             // `ANY` makes a node without any working device count as lacking, even if it has no store.
             let classes = state.catalog.store_classes(node).chain([DeviceClass::ANY]);
             let lacking = classes

@@ -186,11 +186,13 @@ impl<'a> Pass<'a> {
 
     /// Fills in the parts of each [`NodeView`] that do not depend on the class, and ends expired maintenance.
     fn view_nodes(&mut self) {
-        let (state, seen) = (self.state, self.seen);
+        let state = self.state;
+        let seen = self.seen;
         for (&node, record) in state.membership().nodes() {
             if record.maintenance_until_ms.is_some_and(|until| until <= seen.now_ms) && !record.removed {
                 let reason = format!("the maintenance of node {} has expired", record.name);
-                let (action, cause) = (Action::SetMaintenance { node, until_ms: None }, MoveCause::Drain);
+                let action = Action::SetMaintenance { node, until_ms: None };
+                let cause = MoveCause::Drain;
                 self.push(None, Move { action, cause, group: None, from: None, to: None, bytes: 0, reason });
             }
             let is_settled = seen.up_ms.get(&node).is_none_or(|up| *up >= self.settings.settle_ms);

@@ -84,7 +84,8 @@ impl<'a> Pass<'a> {
     /// recover.
     pub fn is_lost(&self, node: NodeId) -> Option<bool> {
         // The destination of a queued move may have left the cluster.
-        let (record, settings) = (self.state.membership().nodes().get(&node)?, self.settings);
+        let record = self.state.membership().nodes().get(&node)?;
+        let settings = self.settings;
         let is_up = self.state.membership().incarnation_of(node).is_some();
         let durations = if is_up { &self.seen.deviceless_ms } else { &self.seen.down_ms };
         let elapsed_ms = durations.get(&node).copied().unwrap_or(0);
@@ -183,7 +184,8 @@ impl<'a> Pass<'a> {
         for (name, group, kind) in self.moving_layouts() {
             let layout = group.layout_of(kind);
             for store in layout.copyset(0).filter(|_| layout.copysets.len() == 1) {
-                let (from, mut moves) = (store.node, layout.moves_to(store.number));
+                let from = store.node;
+                let mut moves = layout.moves_to(store.number);
                 // A second source means that the replica has moved twice, so the first may have little.
                 let (Some((earlier, former)), None) = (moves.next(), moves.next()) else { continue };
                 let request = self.request(group, kind, from, MoveCause::Return, FULL_PERCENT);
@@ -248,7 +250,8 @@ impl<'a> Pass<'a> {
 
     /// Moves the ownership of encrypted groups off the nodes that lack their master key.
     pub fn follow_keys(&mut self) {
-        let (state, used) = (self.state, self.state.master_keys().used());
+        let state = self.state;
+        let used = self.state.master_keys().used();
         let lacks_key = |node| used.iter().any(|key| !state.master_keys().has_key(node, Some(*key)));
         for node in self.nodes_where(|node, view| view.owned > 0 && lacks_key(node)) {
             for (name, group) in state
@@ -323,7 +326,8 @@ impl<'a> Pass<'a> {
     ///
     /// The owner's replica goes last, when the other stores have their data. The group then changes its owner only once.
     pub fn replace_misplaced(&mut self) {
-        let (state, class) = (self.state, self.class);
+        let state = self.state;
+        let class = self.class;
         let is_movable = |it: &Group| it.class == class && !it.failure_domain.is_device();
         for (name, group) in state.catalog().misplaced_groups().filter(|(_, it)| is_movable(it)) {
             let stores = group
@@ -422,7 +426,8 @@ impl<'a> Pass<'a> {
     /// `node`.
     fn add_copyset_if_needed(&mut self, place: Place<'a>, node: NodeId, reason: &str) {
         let Place { name, group, kind, .. } = place;
-        let (layout, load) = (group.layout_of(kind), self.node(node).load);
+        let layout = group.layout_of(kind);
+        let load = self.node(node).load;
         let percent_max = relief_percent(load.percent());
         let copysets: Vec<Vec<_>> =
             (0..layout.copysets.len()).map(|at| layout.copyset_nodes(at).collect()).collect();
@@ -483,7 +488,8 @@ impl<'a> Pass<'a> {
         accepts: impl Fn(NodeId) -> bool,
     ) -> Option<Vec<NodeId>> {
         let percent_max = relief_percent(self.node(node).load.percent());
-        let (mut nodes, mut positions) = (base.to_vec(), Vec::from_iter(0..base.len()));
+        let mut nodes = base.to_vec();
+        let mut positions = Vec::from_iter(0..base.len());
         positions.retain(|at| self.node(base[*at]).load.is_full() || self.is_draining(base[*at]));
         // `node` must be replaced, so it gets the first choice. The other replacements are optional.
         positions.sort_by_key(|at| base[*at] != node);

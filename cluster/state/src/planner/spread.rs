@@ -98,7 +98,8 @@ impl<'a> Pass<'a> {
     /// Each move is planned on the layout that the earlier moves lead to, so they must be submitted in order.
     pub fn evacuate(&mut self, name: &'a Name, first: Request<'_>, reason: &str) {
         let Request { kind, from, cause, .. } = first;
-        let (mut group, mut skip) = (Cow::Borrowed(first.group), 0);
+        let mut group = Cow::Borrowed(first.group);
+        let mut skip = 0;
         // Replacing the owner in the first copyset changes the owner. A later pass handles the node's other
         // copysets, when it is an ordinary node.
         let count = match kind == StoreKind::Replicas && from == group.owner {
@@ -124,7 +125,8 @@ impl<'a> Pass<'a> {
     /// Searches like [`Self::search`], and prefers the nodes that send and receive the fewest other parts of the group. It also
     /// avoids a node with which the copyset would merge with another, because the group would only have to spread again.
     pub fn search_least_involved(&mut self, name: &Name, request: Request<'_>) -> Search {
-        let (layout, from) = (request.group.layout_of(request.kind), request.from);
+        let layout = request.group.layout_of(request.kind);
+        let from = request.from;
         // The moves of this pass have not changed the committed layout, so it shows all sources.
         let committed = self.state.catalog().groups()[name].layout_of(request.kind);
         let sources = committed.copyset_masks().filter(|it| it & committed.stores_on(from) != 0);

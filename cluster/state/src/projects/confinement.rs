@@ -261,7 +261,9 @@ impl Tenancy<'_> {
     /// NQNs and IQNs of such hosts. Views and errors of the project's objects can mention no other foreign name.
     /// Takes time in proportion to the size of the project.
     pub fn linked_names(self, project: &ProjectName) -> BTreeSet<String> {
-        let (catalog, exports, mut names) = (self.catalog, self.exports, BTreeSet::new());
+        let catalog = self.catalog;
+        let exports = self.exports;
+        let mut names = BTreeSet::new();
         let mut link = |name: &str| {
             if !project.contains(name) {
                 names.insert(name.to_owned());

@@ -204,7 +204,8 @@ impl<'a> Tenancy<'a> {
 
     /// Returns what `action` adds to the control state apart from the objects that [`Growth`] counts, in bytes.
     fn detail_bytes(self, action: &Action) -> usize {
-        let (catalog, targets) = (self.catalog, self.exports.targets());
+        let catalog = self.catalog;
+        let targets = self.exports.targets();
         match action {
             Action::CreateVolume(new) if catalog.volume(&new.name).is_none() => {
                 let joins = new.dedup.is_some() && !catalog.groups().contains_key(&new.name.group());
@@ -254,7 +255,8 @@ impl<'a> Tenancy<'a> {
         queued: Growth,
         all: Growth,
     ) -> Result<(), Reason> {
-        let (usage, objects_max) = (self.usage(name), u64::from(project.objects_max));
+        let usage = self.usage(name);
+        let objects_max = u64::from(project.objects_max);
         for (what, used, before, after, limit) in [
             ("volumes", usage.volumes, queued.volumes, all.volumes, objects_max),
             ("snapshots", usage.snapshots, queued.snapshots, all.snapshots, project.snapshots_max()),

@@ -56,7 +56,8 @@ impl Tenancy<'_> {
 
     /// Checks that `project` may have `added` more targets. A cluster with many iSCSI portals allows few in total.
     pub(super) fn check_target_share(self, project: &ProjectName, added: usize) -> Result<(), Reason> {
-        let (held, free) = (self.usage(project).targets as usize, self.exports.free_targets());
+        let held = self.usage(project).targets as usize;
+        let free = self.exports.free_targets();
         if share::fits(held, added, free) {
             return Ok(());
         }

@@ -143,7 +143,8 @@ impl PrivateKey {
             return Err(DhError::InvalidValue);
         }
         // OpenSSL erases "secure" numbers when it frees them.
-        let (mut exponent, mut result) = (BigNum::new_secure()?, BigNum::new_secure()?);
+        let mut exponent = BigNum::new_secure()?;
+        let mut result = BigNum::new_secure()?;
         exponent.copy_from_slice(&self.exponent)?;
         exponent.set_const_time();
         let mut context = BigNumContext::new_secure()?;

@@ -275,7 +275,8 @@ async fn read<E: Env, D: Disk>(store: &ChunkStore<E, D>, stat: &ChunkStat) -> (V
     let info = store.info();
     let len = stat.sealed.map_or(info.chunk_bytes, |seal| seal.length) as usize;
     let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
-    let (mut bytes, mut unreadable) = (Vec::with_capacity(len), Vec::new());
+    let mut bytes = Vec::with_capacity(len);
+    let mut unreadable = Vec::new();
     let Some(chunk) = store.open(stat.id) else { return (bytes, unreadable) };
     while bytes.len() < len {
         let want = (len - bytes.len()).min(MAX_BYTES);
@@ -410,8 +411,10 @@ async fn recover_and_walk<E: Env, D: Disk>(
 fn add_check(key: LaneKey, walk: &LaneWalk, found: &CheckReport, report: &mut StoreCheck) {
     let blank = || Finding { key: Some(key), ..Finding::default() };
     for &CorruptBlock { volume, snapshot, block, location: place } in &found.corrupt_blocks {
-        let (volume_id, block) = (walk.volumes.get(&volume).copied(), Some(block));
-        let (segment, byte) = (place.map(|(segment, _)| segment.0), place.map(|(_, byte)| byte));
+        let volume_id = walk.volumes.get(&volume).copied();
+        let block = Some(block);
+        let segment = place.map(|(segment, _)| segment.0);
+        let byte = place.map(|(_, byte)| byte);
         let description = match place {
             Some(_) => format!("a block of volume {volume} is unreadable or has a checksum mismatch"),
             None => format!("a block of volume {volume} refers to a missing segment"),
@@ -437,7 +440,8 @@ fn add_check(key: LaneKey, walk: &LaneWalk, found: &CheckReport, report: &mut St
         report.corruptions.push(Finding { segment: Some(segment.0), description, ..blank() });
     }
     for (address, counted, found) in &found.miscounted_reflinks {
-        let (segment, byte) = (Some(address.segment.0), Some(address.position * GRANULE_BYTES as u32));
+        let segment = Some(address.segment.0);
+        let byte = Some(address.position * GRANULE_BYTES as u32);
         let description =
             format!("reference count mismatch (original, reflinks): {counted:?} recorded, {found:?} found");
         report.corruptions.push(Finding { segment, byte, description, ..blank() });

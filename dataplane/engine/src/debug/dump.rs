@@ -196,7 +196,8 @@ impl<D: Disk> RawDevice<'_, D> {
     }
 
     async fn slots(&self, superblock: &Superblock) -> Result<String, DumpError> {
-        let (mut out, mut free) = (String::new(), 0);
+        let mut out = String::new();
+        let mut free = 0;
         for slot in 0..superblock.geometry.slots {
             match self.header(superblock, slot).await? {
                 Ok(SlotHeader { content: Content::Free, .. }) => free += 1,
@@ -216,7 +217,8 @@ impl<D: Disk> RawDevice<'_, D> {
                 slots.saturating_sub(1)
             )));
         }
-        let (mut out, start) = (String::new(), superblock.geometry.slot_start(slot));
+        let mut out = String::new();
+        let start = superblock.geometry.slot_start(slot);
         let names = [("A", start), ("B", start + PAGE as u64)];
         for (header, (name, at)) in self.headers(superblock, slot).await?.into_iter().zip(names) {
             line(&mut out, 0, format!("slot {slot}, header {name}, at byte {at}"));
@@ -358,7 +360,8 @@ impl<D: Disk> RawDevice<'_, D> {
             let at = u64::from(address.position) * GRANULE_BYTES as u64;
             item.kind != ItemKind::Block && (address.segment, at) == (segment, byte.into())
         };
-        let (mut out, align) = (String::new(), superblock.geometry.align_bytes as usize);
+        let mut out = String::new();
+        let align = superblock.geometry.align_bytes as usize;
         for (Label { id, secret, .. }, sealed, slot) in self.chunks(superblock, has_pages).await? {
             let len = sealed.unwrap_or(superblock.geometry.chunk_bytes()).next_multiple_of(align as u32);
             let bytes = self.read(superblock.geometry.data_start(slot), len as usize).await?;

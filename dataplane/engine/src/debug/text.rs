@@ -125,7 +125,8 @@ pub fn contents(Label { id, secret, .. }: Label, is_sealed: bool, align: usize, 
 }
 
 fn record_line(record: &Record<'_>, bytes: &[u8]) -> String {
-    let (mut checksums, mut extents) = (Vec::new(), 0);
+    let mut checksums = Vec::new();
+    let mut extents = 0;
     record.for_each(&mut checksums, |_, _| extents += 1);
     let next = record.next().map_or(String::new(), |next| format!(", next segment {}", next.0));
     let verified = match verify_payload(record, bytes) {
@@ -328,7 +329,9 @@ fn root_text(root: Root) -> String {
 pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
     for volume in &state.volumes {
         let thick = if state.thick.contains(&volume.number) { ", thick" } else { "" };
-        let (number, id, size) = (volume.number, volume.id.0, volume.size_bytes);
+        let number = volume.number;
+        let id = volume.id.0;
+        let size = volume.size_bytes;
         line(out, 1, format!("volume {number} ({id}), {size} bytes{thick}"));
         put_version(out, volume.origin, (volume.mapped, volume.stored), volume.root);
     }
@@ -358,7 +361,9 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
     restore_target.iter().for_each(|number| line(out, 1, format!("snapshot {number} is being restored")));
     restored_volume.iter().for_each(|volume| line(out, 1, format!("only volume {volume} is being restored")));
     for version in &state.discarded {
-        let (volume, floor, birth) = (version.volume, version.floor, version.birth);
+        let volume = version.volume;
+        let floor = version.floor;
+        let birth = version.birth;
         let root = root_text(version.root);
         line(out, 1, format!("discarded: volume {volume}, floor {floor}, birth {birth}, {root}"));
     }
@@ -367,7 +372,8 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
         line(out, 1, format!("segment {} was removed", removed.0));
     }
     for block in &state.reflinks {
-        let (address, original) = (block.address, if block.original { "the original and " } else { "" });
+        let address = block.address;
+        let original = if block.original { "the original and " } else { "" };
         let byte = u64::from(address.position) * GRANULE_BYTES as u64;
         let place = format!("segment {} byte {byte}, {} granules", address.segment.0, block.granules);
         line(out, 1, format!("shared: {place}, referenced by {original}{} reflinks", block.count));
@@ -380,7 +386,9 @@ fn segment_text(segment: &SegmentRecord) -> String {
         let targets: Vec<_> = targets.iter().map(|target| target.segment.0.to_string()).collect();
         format!(", relocated to {}", if targets.is_empty() { "none".into() } else { targets.join(", ") })
     });
-    let (id, kind, live) = (segment.id.0, kind(segment.kind), segment.live);
+    let id = segment.id.0;
+    let kind = kind(segment.kind);
+    let live = segment.live;
     let stripe = segment.stripe.as_ref().map_or(String::new(), |source| {
         let StripeSource { stripe, index, stores, .. } = source;
         format!(", shard {index} of stripe {} ({}) on stores {stores:?}", stripe.number.0, stripe.code)

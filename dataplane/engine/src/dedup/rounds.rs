@@ -164,7 +164,8 @@ impl<E: Env, D: Disk> Rounds<E, D> {
                 (history, full_scan) = (History::default(), env.now());
                 self.candidates.borrow_mut().clear();
             }
-            let (requested, is_requested) = (self.requested.get(), self.is_requested());
+            let requested = self.requested.get();
+            let is_requested = self.is_requested();
             for lane in self.rescan.take() {
                 let scanned = history.participants.entry(lane).or_default();
                 (scanned.status, scanned.since) = (None, SegmentId(0));
@@ -258,7 +259,8 @@ impl<E: Env, D: Disk> Rounds<E, D> {
             return Ok(());
         }
         // No await may separate these two: a lane that joins later has only grants that the collection sees.
-        let (collection, participants) = (self.store.begin_collection(), self.participants()?);
+        let collection = self.store.begin_collection();
+        let participants = self.participants()?;
         let mut statuses = BTreeMap::new();
         for &lane in &participants {
             statuses.insert(lane, self.status(lane).await?.0);

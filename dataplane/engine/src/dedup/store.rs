@@ -97,7 +97,8 @@ impl<D: Disk> BlockStore<D> {
 
     /// Builds the index from all headers, unless that has been done.
     pub async fn load(&self) -> Result<(), DiskError> {
-        let (mut from, mut end) = (Some(0), 0);
+        let mut from = Some(0);
+        let mut end = 0;
         while let Some(first) = from.filter(|_| self.next_block.get().is_none()) {
             let (mapped, next) = self.mapped_from(first).await?;
             let extents: Vec<u64> = mapped.into_keys().collect();
@@ -118,7 +119,9 @@ impl<D: Disk> BlockStore<D> {
     /// Returns the next extents with a mapped block at or after `first`, and the block at which to continue.
     /// One allocation query of a volume covers at most 64 MiB of mapped blocks.
     async fn mapped_from(&self, first: u64) -> Result<(Mapped, Option<u64>), DiskError> {
-        let (mut mapped, mut next, end) = (Mapped::new(), first, self.end_block());
+        let mut mapped = Mapped::new();
+        let mut next = first;
+        let end = self.end_block();
         for found in self.disk.allocation(bytes_of(first, end - first)).await? {
             next = found.range.end() >> BLOCK_SHIFT;
             for block in (found.range.start >> BLOCK_SHIFT..next).take_while(|_| found.allocated) {
@@ -189,7 +192,8 @@ impl<D: Disk> BlockStore<D> {
     /// in which a run of duplicates would continue.
     fn extents_to_read(&self, fingerprints: &[Fingerprint], found: &[Option<u64>]) -> Vec<u64> {
         let index = self.index.borrow();
-        let (mut hinted, mut following) = (BTreeSet::new(), BTreeSet::new());
+        let mut hinted = BTreeSet::new();
+        let mut following = BTreeSet::new();
         let mut previous = None;
         for (fingerprint, found) in fingerprints.iter().zip(found) {
             let extent = found.map(|block| block / EXTENT_BLOCKS).or_else(|| index.hint(fingerprint));
@@ -222,7 +226,8 @@ impl<D: Disk> BlockStore<D> {
     pub async fn insert(&self, data: &Buf) -> Result<Vec<u64>, DiskError> {
         let fingerprints = fingerprints_of(self.key, data).await;
         let _lock = self.header_lock.exclusive().await;
-        let (mut numbers, mut left) = (BTreeMap::new(), Vec::new());
+        let mut numbers = BTreeMap::new();
+        let mut left = Vec::new();
         for (fingerprint, block) in fingerprints.iter().zip(data.as_chunks::<BLOCK_BYTES>().0) {
             if numbers.insert(*fingerprint, 0).is_none() {
                 left.push((*fingerprint, block.as_slice()));

@@ -572,7 +572,8 @@ fn volume(fields: &mut Reader<'_>) -> Option<VolumeRecord> {
     let id = VolumeId(uuid::Uuid::from_bytes(fields.array()?));
     let size_bytes = fields.u64()?;
     let origin = Some((SnapshotNumber(fields.u32()?), fields.u32()?)).filter(|(_, of)| *of != 0);
-    let (mapped, stored) = (fields.u64()? as i64, fields.u64()? as i64);
+    let mapped = fields.u64()? as i64;
+    let stored = fields.u64()? as i64;
     Some(VolumeRecord {
         number,
         id,
@@ -586,15 +587,18 @@ fn volume(fields: &mut Reader<'_>) -> Option<VolumeRecord> {
 }
 
 fn snapshot(fields: &mut Reader<'_>) -> Option<SnapshotRecord> {
-    let (number, deleted) = (SnapshotNumber(fields.u32()?), fields.u8()? != 0);
+    let number = SnapshotNumber(fields.u32()?);
+    let deleted = fields.u8()? != 0;
     let volumes = list(fields, SNAPSHOT_VOLUME_BYTES, member)?;
     Some(SnapshotRecord { number, deleted, volumes })
 }
 
 fn member(fields: &mut Reader<'_>) -> Option<SnapshotVolumeRecord> {
-    let (volume, size_bytes) = (fields.u32()?, fields.u64()?);
+    let volume = fields.u32()?;
+    let size_bytes = fields.u64()?;
     let origin = Some((SnapshotNumber(fields.u32()?), fields.u32()?)).filter(|(_, of)| *of != 0);
-    let (mapped, stored) = (fields.u64()? as i64, fields.u64()? as i64);
+    let mapped = fields.u64()? as i64;
+    let stored = fields.u64()? as i64;
     Some(SnapshotVolumeRecord {
         volume,
         size_bytes,
@@ -607,7 +611,9 @@ fn member(fields: &mut Reader<'_>) -> Option<SnapshotVolumeRecord> {
 }
 
 fn discarded(fields: &mut Reader<'_>) -> Option<DiscardedVersionRecord> {
-    let (volume, floor, birth) = (fields.u32()?, Birth(fields.u32()?), Birth(fields.u32()?));
+    let volume = fields.u32()?;
+    let floor = Birth(fields.u32()?);
+    let birth = Birth(fields.u32()?);
     Some(DiscardedVersionRecord { volume, floor, birth, root: root(fields)? })
 }
 
@@ -615,7 +621,8 @@ fn segment(fields: &mut Reader<'_>) -> Option<SegmentRecord> {
     let id = fields.segment()?;
     let kind = SegmentKind::from_code(fields.u8()?).filter(|kind| *kind != SegmentKind::Shard)?;
 
-    let (mut stripe, mut checksum) = (None, None);
+    let mut stripe = None;
+    let mut checksum = None;
     let targets = match fields.u8()? {
         0 => None,
         ENCODED => {
@@ -648,7 +655,8 @@ fn target(fields: &mut Reader<'_>) -> Option<Target> {
 
 fn reflinks(fields: &mut Reader<'_>) -> Option<ReflinkRecord> {
     let address = Address { segment: fields.segment()?, position: fields.u32()? };
-    let (granules, original) = (fields.u8()?, fields.u8()? != 0);
+    let granules = fields.u8()?;
+    let original = fields.u8()? != 0;
     Some(ReflinkRecord { address, granules, original, count: fields.u32()? })
 }
 

@@ -101,7 +101,8 @@ fn pieces_of(snapshot: SnapshotRecord, volumes_max: usize) -> Vec<SnapshotRecord
 /// Splits `all` into groups of at most `bytes_max` bytes, or of a single element. `bytes` gives an element's
 /// size.
 fn split<T>(all: Vec<T>, bytes_max: usize, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
-    let (mut parts, mut taken) = (Vec::<Vec<T>>::new(), bytes_max);
+    let mut parts = Vec::<Vec<T>>::new();
+    let mut taken = bytes_max;
     for element in all {
         taken += bytes(&element);
         match parts.last_mut().filter(|_| taken <= bytes_max) {

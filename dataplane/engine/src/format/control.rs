@@ -247,7 +247,8 @@ impl Control {
             7 => Self::Restore { number: SnapshotNumber(fields.u32()?) },
             8 => Self::Compress { method: Compression::from_code(fields.u8()?)? },
             9 => {
-                let (volume, first) = (fields.u32()?, fields.u64()?);
+                let volume = fields.u32()?;
+                let first = fields.u64()?;
                 let count = fields.count(ENTRY_BYTES).filter(|count| is_range(first, *count as u64))?;
                 let entries = (0..count).map(|_| Entry::decode(&fields.array()?).filter(is_block));
                 Self::Reflink { volume, first, entries: entries.collect::<Option<_>>()? }
@@ -255,16 +256,20 @@ impl Control {
             10 => Self::Noop,
             13 => Self::RestoreIntent,
             20 => {
-                let (volume, count) = (fields.u32()?, fields.count(REFERENCE_BYTES)?);
+                let volume = fields.u32()?;
+                let count = fields.count(REFERENCE_BYTES)?;
                 let references = (0..count).map(|_| {
-                    let (block, store_block, checksum) = (fields.u64()?, fields.u64()?, fields.u32()?);
+                    let block = fields.u64()?;
+                    let store_block = fields.u64()?;
+                    let checksum = fields.u32()?;
                     let is_valid = is_range(block, 1) && store_block < STORE_BLOCK_END;
                     is_valid.then_some(StoreReference { block, store_block, checksum })
                 });
                 Self::Deduplicate { volume, references: references.collect::<Option<_>>()? }
             }
             22 => {
-                let (volume, first) = (fields.u32()?, fields.u64()?);
+                let volume = fields.u32()?;
+                let first = fields.u64()?;
                 let count = fields.count(ENTRY_BYTES).filter(|count| is_range(first, *count as u64))?;
                 let is_valid = |entry: &Entry| !entry.is_local() || is_block(entry);
                 let entries = (0..count).map(|_| Entry::decode(&fields.array()?).filter(is_valid));

@@ -142,7 +142,8 @@ fn event(fields: &mut Reader<'_>) -> Option<DeltaEvent> {
         1 => DeltaEvent::Opened(fields.segment()?),
         2 => DeltaEvent::Sealed(fields.segment()?, fields.u32()?),
         3 => {
-            let (volume, first) = (fields.u32()?, fields.u64()?);
+            let volume = fields.u32()?;
+            let first = fields.u64()?;
             let place = BlockLocation { segment: fields.segment()?, granule: fields.u32()? };
             let count = fields.count(CHECKSUM_BYTES).filter(|count| *count <= DATA_BLOCKS_MAX)?;
             let sum = |_| Some(BlockChecksum { granules: fields.u8()?, value: fields.u32()? });
@@ -153,7 +154,9 @@ fn event(fields: &mut Reader<'_>) -> Option<DeltaEvent> {
             DeltaEvent::Data { volume, first, checksums, place }
         }
         4 => {
-            let (volume, first, count) = (fields.u32()?, fields.u64()?, fields.u32()?);
+            let volume = fields.u32()?;
+            let first = fields.u64()?;
+            let count = fields.u32()?;
             is_range(first, count.into()).then_some(DeltaEvent::Clear { volume, first, count })?
         }
         5 => {

@@ -71,7 +71,8 @@ fn log(secret: SegmentSecret, is_sealed: bool, align: usize, bytes: &[u8]) -> Sc
     let mut found = ScanResult::default();
     // Flaws with their record's sequence number, and the sequence number below which all records were
     // acknowledged.
-    let (mut corrupt, mut acknowledged) = (Vec::new(), 0);
+    let mut corrupt = Vec::new();
+    let mut acknowledged = 0;
     let mut at = 0;
     let mut last = None;
     while at + align <= bytes.len() {
@@ -110,7 +111,9 @@ fn log(secret: SegmentSecret, is_sealed: bool, align: usize, bytes: &[u8]) -> Sc
 
 /// Verifies a record's payload. Returns its number of blocks.
 fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut range: impl FnMut(CorruptRange)) -> u64 {
-    let (mut checksums, mut blocks, mut has_mismatch) = (Vec::new(), 0, false);
+    let mut checksums = Vec::new();
+    let mut blocks = 0;
+    let mut has_mismatch = false;
     record.for_each(&mut checksums, |extent, offset| {
         let Extent::Data { volume, first, checksums } = extent else { return };
         let mut offset = offset;
@@ -220,7 +223,8 @@ pub(crate) fn checkpoint_at(
 
 fn checkpoints(secret: SegmentSecret, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
     let mut found = ScanResult::default();
-    let (mut at, mut newest) = (0, 0);
+    let mut at = 0;
+    let mut newest = 0;
     while at + align <= bytes.len() {
         let state = checkpoint_at(secret, bytes, at, align);
         if let Some((total, Some(state))) = &state {

@@ -153,7 +153,8 @@ impl Runs {
     /// Decodes runs that [`Self::put`] wrote for segment `target`. Returns `None` if they are
     /// malformed.
     pub fn read(fields: &mut Reader<'_>, target: SegmentId) -> Option<Self> {
-        let (count, len) = (fields.count(12)?, fields.u32()? as usize);
+        let count = fields.count(12)?;
+        let len = fields.u32()? as usize;
         let mut group =
             || Some(RunGroup { from: fields.u32()?, target, to: fields.u32()?, steps: fields.u32()? });
         let groups: Vec<_> = (0..count).map(|_| group()).collect::<Option<_>>()?;
@@ -208,7 +209,8 @@ impl Run {
     /// Returns the parts of this run before and after `other`.
     fn without(&self, other: &Self) -> impl Iterator<Item = Self> + use<> {
         let part = |from: u32, end: u32| {
-            let (from, end) = (from.max(self.from), end.min(self.end()));
+            let from = from.max(self.from);
+            let end = end.min(self.end());
             (from < end).then(|| Self {
                 from,
                 granules: end - from,

@@ -111,7 +111,8 @@ impl<V> SegmentMap<V> {
 
     /// Returns the entries in `range`, in ascending order.
     pub fn range(&self, range: impl RangeBounds<SegmentId>) -> impl Iterator<Item = (SegmentId, &V)> {
-        let (start, end) = (range.start_bound().cloned(), range.end_bound().cloned());
+        let start = range.start_bound().cloned();
+        let end = range.end_bound().cloned();
         let first_page = match start {
             Bound::Included(id) | Bound::Excluded(id) => locate(id).0,
             Bound::Unbounded => 0,

@@ -69,7 +69,8 @@ pub(crate) struct Base<E: Env, C: Chunks> {
 
 impl<E: Env, C: Chunks> Drop for Base<E, C> {
     fn drop(&mut self) {
-        let (table, segments) = (self.state_mut().take_table(), self.segments.clear());
+        let table = self.state_mut().take_table();
+        let segments = self.segments.clear();
         let trees = self.state_mut().take_trees();
         slices::dispose(&self.detacher, async move {
             drain_trees(trees).await;
@@ -302,7 +303,9 @@ impl<E: Env, C: Chunks> Base<E, C> {
         &self,
         mut select: impl FnMut(&Table, SegmentId, &Segment) -> Option<T>,
     ) -> Vec<T> {
-        let (mut selected, mut last, count) = (Vec::new(), None, self.segments.slice_items());
+        let mut selected = Vec::new();
+        let mut last = None;
+        let count = self.segments.slice_items();
         loop {
             let mut visited = 0;
             {

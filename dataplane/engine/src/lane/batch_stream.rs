@@ -178,7 +178,8 @@ impl<E: Env, C: Chunks> BatchWriter<E, C> {
         // Poll once to start the append; its completion is awaited later.
         let mut append: Append = match source {
             Some((segment, ranges)) => {
-                let (head_bytes, tail) = (batch::HEADER_BYTES, header.items_at()..header.bytes());
+                let head_bytes = batch::HEADER_BYTES;
+                let tail = header.items_at()..header.bytes();
                 let origin = Origin { segment, head_bytes, ranges_at: stream.lead, ranges, tail };
                 Box::pin(stream.writer.append_copy(batch.freeze(), origin))
             }

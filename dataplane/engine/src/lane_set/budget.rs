@@ -51,7 +51,8 @@ pub(super) async fn run<E: Env, D: Disk>(env: E, lane_set: Weak<Inner<E, D>>) {
         inner.divide_budgets(&lanes);
         LaneSet { inner }.start_block_stores();
         // One lane at a time, because each round needs a slot and a buffer of its size before it frees any.
-        let (deadline, count) = (env.now().plus(INTERVAL), lanes.len().max(1));
+        let deadline = env.now().plus(INTERVAL);
+        let count = lanes.len().max(1);
         lanes.rotate_left(first % count);
         for lane in lanes.into_iter().take_while(|_| env.now() < deadline) {
             lane.relieve_stores(deadline).await;

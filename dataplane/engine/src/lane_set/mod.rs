@@ -86,7 +86,9 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// Creates an empty set of lanes over `pool`.
     #[must_use]
     pub fn with_pool(env: E, pool: AnyPool<E, D>, config: LaneConfig) -> Self {
-        let (lanes, unwritten, remote_lane_count) = (RefCell::default(), RefCell::default(), Cell::new(0));
+        let lanes = RefCell::default();
+        let unwritten = RefCell::default();
+        let remote_lane_count = Cell::new(0);
         let (placements, peer_pools, domains) = Default::default();
         let inner = Rc::new(Inner {
             env,
@@ -141,7 +143,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// Returns the open lanes, including those that were never written.
     #[must_use]
     pub fn open_lanes(&self) -> Vec<LaneKey> {
-        let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
+        let lanes = self.inner.lanes.borrow();
+        let unwritten = self.inner.unwritten.borrow();
         lanes.keys().chain(unwritten.keys()).copied().collect::<BTreeSet<_>>().into_iter().collect()
     }
 

@@ -85,7 +85,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// Connects to the stores of a declared lane.
     pub(super) async fn prepare(&self, key: LaneKey) -> Result<Opening<E, D>, LaneError> {
         let (LanePlacement { layout, coordinator }, lane) = (self.placement(key)?, lane_of(key));
-        let (mut replicas, mut shards) = (Vec::new(), Vec::new());
+        let mut replicas = Vec::new();
+        let mut shards = Vec::new();
         for (kind, stores) in [(StoreKind::Replicas, &mut replicas), (StoreKind::Shards, &mut shards)] {
             for record in layout.stores_of(kind) {
                 stores.push(self.connect(lane, &layout, kind, record).await);
@@ -102,8 +103,9 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     fn connector(&self, lane: LaneId) -> Connect<AnyStore<E, D>> {
         let inner = Rc::downgrade(&self.inner);
         Rc::new(move |layout, kind, record| {
-            let (lanes, layout, record) =
-                (inner.upgrade().map(|inner| Self { inner }), layout.clone(), record.clone());
+            let lanes = inner.upgrade().map(|inner| Self { inner });
+            let layout = layout.clone();
+            let record = record.clone();
             Box::pin(async move { Some(lanes?.connect(lane, &layout, kind, &record).await) })
         })
     }

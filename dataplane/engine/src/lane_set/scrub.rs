@@ -19,8 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 impl<E: Env, D: Disk> Inner<E, D> {
     /// Returns the lane to scrub now: one with an unfinished pass, or else the one that has waited longest.
     fn next_to_scrub(&self) -> Option<PoolLane<E, D>> {
-        let (now_ms, interval_ms) =
-            (self.env.wall_ms(), INTERVAL_MIN.min(self.config.scrub_period).as_millis());
+        let now_ms = self.env.wall_ms();
+        let interval_ms = INTERVAL_MIN.min(self.config.scrub_period).as_millis();
         let lanes = self.lanes.borrow();
         let working = lanes
             .values()
@@ -34,7 +34,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// Returns this reactor's rate in bytes per second: its share of the node's, or what its lanes need.
     async fn scrub_rate(&self) -> u64 {
         let lanes: Vec<_> = self.lanes.borrow().values().cloned().collect();
-        let (local, remote) = (lanes.len() as u64, self.remote_lane_count.get() as u64);
+        let local = lanes.len() as u64;
+        let remote = self.remote_lane_count.get() as u64;
         let mut stored_bytes = 0;
         for lane in lanes {
             stored_bytes += lane.report().physical_bytes;

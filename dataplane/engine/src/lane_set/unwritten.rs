@@ -210,7 +210,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let Some(unwritten) = self.unwritten(key) else { return Ok(()) };
         let ended = unwritten.attempts.borrow().0;
         if !unwritten.is_materializing.replace(true) {
-            let (lane_set, unwritten) = (self.clone(), Rc::clone(&unwritten));
+            let lane_set = self.clone();
+            let unwritten = Rc::clone(&unwritten);
             self.inner.env.spawn(async move {
                 let result = lane_set.try_materialize(key, &unwritten).await;
                 if result.is_ok() {
@@ -288,7 +289,8 @@ impl<E: Env, D: Disk> UnwrittenVolume<E, D> {
 
     /// Returns [`Self::contents`] after checking that `range` is aligned and within the volume.
     fn contents_for(&self, range: ByteRange) -> Result<Option<LaneDisk<E, D>>, DiskError> {
-        let (contents, block) = (self.contents()?, u64::from(self.block_bytes));
+        let contents = self.contents()?;
+        let block = u64::from(self.block_bytes);
         let is_aligned = range.start.is_multiple_of(block) && range.len.is_multiple_of(block);
         let is_inside = range.start.checked_add(range.len).is_some_and(|end| end <= self.size_bytes.get());
         if is_aligned && is_inside { Ok(contents) } else { Err(DiskError::OutOfRange) }

@@ -58,7 +58,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             self.assert_may_acknowledge(&record);
             self.notify_sink(&record);
             let mut state = self.state.borrow_mut();
-            let (sequence, previous) = (record.sequence + 1, record.link);
+            let sequence = record.sequence + 1;
+            let previous = record.link;
             let position = Position { offset: record.end, sequence, previous, ..state.applied };
             state.applied = position;
             state.applied_checksum = record.checksum.filter(|_| record.next.is_none());
@@ -166,7 +167,8 @@ pub(super) fn each_applied(
 ) -> usize {
     let data_bytes = match op {
         Op::Data { volume, blocks, checksums, .. } => {
-            let (volume, mut end) = (*volume, at as usize);
+            let volume = *volume;
+            let mut end = at as usize;
             for (first, checksums) in runs(blocks, checksums) {
                 let place = BlockLocation { segment, granule: (end / GRANULE_BYTES) as u32 };
                 report(match checksums[0].is_hole() {

@@ -232,7 +232,8 @@ pub trait Coordinator: 'static {
 /// Returns the state of the writer of `lane` to which `coordinator` has issued `epoch`.
 #[must_use]
 pub fn fencing(coordinator: &Rc<dyn Coordinator>, lane: LaneId, epoch: Epoch, planted: Planted) -> Fencing {
-    let (source, reader) = (Rc::clone(coordinator), Rc::clone(coordinator));
+    let source = Rc::clone(coordinator);
+    let reader = Rc::clone(coordinator);
     let unseen = Unseen {
         stores: Box::new(move || source.unseen_stores(lane)),
         read: Box::new(move |store_number| {

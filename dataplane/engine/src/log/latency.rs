@@ -59,7 +59,8 @@ fn bucket(time: Duration) -> usize {
 
 /// Returns the exclusive upper bound of `bucket`.
 fn upper(bucket: usize) -> Duration {
-    let (power, quarter) = (bucket / 4, bucket % 4);
+    let power = bucket / 4;
+    let quarter = bucket % 4;
     Duration::from_micros(((5 + quarter) as u64) << power)
 }
 

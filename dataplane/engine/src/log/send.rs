@@ -287,7 +287,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
         let logged = ops.iter().filter_map(Queued::op);
-        let (sequence, offset) = (state.sequence, state.current.end);
+        let sequence = state.sequence;
+        let offset = state.current.end;
         let mut size = ops
             .iter()
             .map(Queued::size)
@@ -308,8 +309,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             Some(own) => encode_header(&header, [own].into_iter(), key, encoded),
             None => encode_header(&header, logged.clone().flat_map(|op| extents(op, key)), key, encoded),
         };
-        let (encoded, copy) =
-            (state.headers.before(sequence + 1), &state.headers.before(sequence)[..size.copy]);
+        let encoded = state.headers.before(sequence + 1);
+        let copy = &state.headers.before(sequence)[..size.copy];
         let buffers = state.assembler.assemble(state.current.segment, offset, encoded, copy, logged);
         state.current.checksum.add(self.segments.cipher(), offset, &buffers);
         let ids = start(state, buffers, slots, attempt);
@@ -401,8 +402,11 @@ fn start<K: Clone, F: Future<Output = Completion>>(
     let healthy = state.current.replicas.iter().filter(|replica| !broken.contains(replica.store_number));
     healthy
         .map(|replica| {
-            let (replica, buffers) = (replica.clone(), buffers.clone());
-            let (segment, sequence, offset) = (state.current.segment, state.sequence, state.current.end);
+            let replica = replica.clone();
+            let buffers = buffers.clone();
+            let segment = state.current.segment;
+            let sequence = state.sequence;
+            let offset = state.current.end;
             let sent = attempt(ReplicaAppend { segment, sequence, replica, offset, buffers });
             slots.insert(sent).ok().expect("there are slots for every replica")
         })

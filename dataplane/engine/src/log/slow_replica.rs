@@ -118,8 +118,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     fn timeout(&self, latency: Option<&super::latency::Latency>) -> Duration {
-        let (floor, limit) =
-            (self.config.latency_floor * self.segments.lag_factor(), self.config.response_timeout);
+        let floor = self.config.latency_floor * self.segments.lag_factor();
+        let limit = self.config.response_timeout;
         latency.map_or(floor, |it| it.timeout(self.config.latency_multiple, floor)).min(limit.max(floor))
     }
 }

@@ -57,7 +57,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Gets a spare if the stores that work, without the `suspects`, are fewer than the configured minimum, and fences it.
     /// Returns `None` if they are enough, or if none works: a spare is no help to an owner that reaches nothing else.
     pub async fn seek_spare(self: &Rc<Self>, suspects: StoreSet, waited: Duration) -> Option<SpareAnswer> {
-        let (segments, before) = (&self.segments, self.segments.all());
+        let segments = &self.segments;
+        let before = self.segments.all();
         let working = segments.placeable_among(before.without(suspects), StoreSet::EMPTY);
         if !(1..segments.configured_minimum()).contains(&working.len()) {
             return None;

@@ -459,7 +459,8 @@ fn slots_max(window: usize) -> usize {
 
 async fn drive<E: Env, C: Chunks, S: Sink>(shared: Rc<Shared<E, C, S>>) {
     let mut slots = Slots::new(slots_max(shared.config.window));
-    let (env, epoch) = (shared.env.clone(), shared.epoch);
+    let env = shared.env.clone();
+    let epoch = shared.epoch;
     let attempt = move |attempt: ReplicaAppend<C::Chunk>| {
         let started = env.now();
         async move {
@@ -469,7 +470,8 @@ async fn drive<E: Env, C: Chunks, S: Sink>(shared: Rc<Shared<E, C, S>>) {
             Completion { segment, sequence, store_number, started, result: append.await }
         }
     };
-    let (clock, mut timer) = (shared.env.clone(), None);
+    let clock = shared.env.clone();
+    let mut timer = None;
     let mut idle_timer = None;
     let sleep = |until| clock.sleep_until(until);
     loop {

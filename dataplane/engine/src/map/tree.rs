@@ -301,7 +301,8 @@ impl Tree {
                 Some(Missing { level, block: blocks.start, page: *page })
             }
             Slot::Loaded(node) if level > 1 => {
-                let (children, span) = (node.children().borrow(), self.shape.span(level - 1));
+                let children = node.children().borrow();
+                let span = self.shape.span(level - 1);
                 while !blocks.is_empty() {
                     let end = blocks.end.min((blocks.start | (span - 1)).saturating_add(1));
                     let child = &children[self.shape.index(level, blocks.start)];

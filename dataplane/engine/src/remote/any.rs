@@ -104,7 +104,8 @@ macro_rules! make {
                 Box::pin(async move { created.await.map(AnyChunk::Local) }) as BoxedFuture<_>
             }
             Self::Remote($store, driver) => {
-                let (created, driver) = ($operation, driver.clone());
+                let created = $operation;
+                let driver = driver.clone();
                 Box::pin(async move { created.await.map(|chunk| AnyChunk::Remote(chunk, driver)) })
             }
             Self::Union($store) => Box::pin($operation),
@@ -302,7 +303,8 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
                 match driver.as_ref().and_then(|driver| driver.chunk_for_append(stat.id, epoch, place)) {
                     None => Either::Remote(chunk.append(epoch, offset, data)),
                     Some(local) => {
-                        let (started, chunk) = (local.append_now(epoch, offset, data), chunk.clone());
+                        let started = local.append_now(epoch, offset, data);
+                        let chunk = chunk.clone();
                         Either::Other(async move {
                             started.await.inspect_err(|_| chunk.note_error(local.is_failing()))
                         })

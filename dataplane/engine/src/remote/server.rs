@@ -164,7 +164,8 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
 
     fn page(&self, lane: LaneId, after: Option<ChunkId>) -> (Detail, Vec<ChunkState>) {
         let ids = self.pool.chunk_ids(lane, after, PAGE_CHUNKS_MAX);
-        let (fence, last) = (self.pool.fence_of(lane.key), ids.get(PAGE_CHUNKS_MAX - 1).copied());
+        let fence = self.pool.fence_of(lane.key);
+        let last = ids.get(PAGE_CHUNKS_MAX - 1).copied();
         let inventory = self.pool.inventory_of(lane.key).unwrap_or(Inventory::Partial);
         (
             Detail::Page { fence, last, inventory },

@@ -385,7 +385,8 @@ impl Store {
         if inventory == Inventory::Complete || self.link.is_local() {
             self.remove(id);
         } else if let Some(entry) = self.chunks.borrow().get(&id) {
-            let (class, old) = (self.class.get(), entry.state.get());
+            let class = self.class.get();
+            let old = entry.state.get();
             self.set_state(entry, ChunkState { is_failing: true, is_leaving: false, class, ..old });
         }
     }
@@ -436,7 +437,9 @@ impl Store {
             // It cannot be refused, so an unreachable node receives it when it returns.
             self.reserved_segments.set(segments);
         }
-        let (lane, epoch, store_numbers) = (self.lane, self.epoch.get(), self.store_numbers.get());
+        let lane = self.lane;
+        let epoch = self.epoch.get();
+        let store_numbers = self.store_numbers.get();
         let request =
             PoolRequest::Reserve { lane, epoch, segments, force, store_numbers, class: self.class.get() };
         self.request(request, move |store, response| match response.map_err(|_| 0_u32)?.0 {
@@ -691,13 +694,14 @@ impl Chunk for RemoteChunk {
         let request = self.request(offset, IoOperation::Append(epoch, data.iter().cloned().collect()));
         // An empty append only asks for the end. It leaves no gap, and the answer must not depend on earlier ones.
         let failed_at = if data.is_empty() { &FailedAt::default() } else { &self.entry.failed_at };
-        let (reply, chunk) = (self.store.link.append(request, failed_at), self.clone());
+        let reply = self.store.link.append(request, failed_at);
+        let chunk = self.clone();
         async move { chunk.conclude(reply.await).map(drop) }
     }
 
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
-        let (reply, chunk) =
-            (self.store.link.read(self.request(offset, IoOperation::Read(buf))), self.clone());
+        let reply = self.store.link.read(self.request(offset, IoOperation::Read(buf)));
+        let chunk = self.clone();
         async move { chunk.conclude(reply.await)?.ok_or(GONE) }
     }
 
@@ -728,7 +732,8 @@ impl Chunk for RemoteChunk {
     }
 
     fn pull(&self, epoch: Epoch, pull: Pull) -> impl Future<Output = Result<(), CopyError>> + 'static {
-        let (state, chunk) = (self.state(), self.clone());
+        let state = self.state();
+        let chunk = self.clone();
         let target = ChunkAddress { id: state.stat.id, place: state.place };
         let pulled = self.store.link.pull(PullRequest { target, epoch, pull });
         async move {

@@ -162,7 +162,8 @@ impl<C: Chunks> Segments<C> {
         local: StoreTimeouts,
         remote: StoreTimeouts,
     ) {
-        let (lags, reader) = (Cell::new((0, clock.now())), clock.clone());
+        let lags = Cell::new((0, clock.now()));
+        let reader = clock.clone();
         let timeouts = Timeouts {
             config: self.by_locality(local, remote),
             sleep: Box::new(move |time| Box::pin(pause_tolerant_sleep(clock.clone(), time))),

@@ -88,7 +88,8 @@ impl<C: Chunks> Segments<C> {
         epoch: Epoch,
         store_set: StoreSet,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        let (mut deadline, mut has_expired) = (pin!(deadline), false);
+        let mut deadline = pin!(deadline);
+        let mut has_expired = false;
         let mut last = None;
         for _ in 0..CREATE_ATTEMPTS_MAX {
             let segment =
@@ -122,7 +123,8 @@ impl<C: Chunks> Segments<C> {
         self.assert_fenced(epoch, store_set);
         let secret = self.inner.secrets.get().secret_of(segment);
         let create = |store_number: u8| {
-            let (store, id) = (self.store(store_number), self.chunk_id(segment, kind, store_number));
+            let store = self.store(store_number);
+            let id = self.chunk_id(segment, kind, store_number);
             (store_number, async move { store.create_reserved(id, epoch, secret, reserve).await })
         };
         let mut replicas = Replicas::new();

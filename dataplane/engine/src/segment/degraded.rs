@@ -172,7 +172,8 @@ impl<C: Chunks> Segments<C> {
         offset: u32,
         buf: BufMut,
     ) -> Result<BufMut, StoreError> {
-        let (code, len) = (stripe.record().code, buf.len());
+        let code = stripe.record().code;
+        let len = buf.len();
         let nth = nth % source_count(code);
         if !stripe.is_decodable() {
             self.inner.stripes.locate(stripe);
@@ -226,7 +227,8 @@ impl<C: Chunks> Segments<C> {
         len: usize,
         error: &mut Option<StoreError>,
     ) -> Vec<(u8, BufMut)> {
-        let (inner, needed) = (&*self.inner, stripe.record().code.data());
+        let inner = &*self.inner;
+        let needed = stripe.record().code.data();
         let mut sources = Vec::with_capacity(needed);
         while sources.len() < needed {
             let left = stripe.indexes().filter(|index| excluded >> index & 1 == 0);

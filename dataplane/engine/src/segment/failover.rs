@@ -220,7 +220,8 @@ impl<C: Chunks> Segments<C> {
     /// Returns the chunks from which `segment` is best copied: its replicas on healthy, responsive devices, or else its first
     /// source in read order.
     pub(crate) fn copy_sources(&self, segment: SegmentId) -> Replicas<C::Chunk> {
-        let (mut sources, healthy) = (self.replicas(segment), self.healthy_replicas(segment));
+        let mut sources = self.replicas(segment);
+        let healthy = self.healthy_replicas(segment);
         sources.retain(|it| {
             healthy.contains(it.store_number) && !self.inner.watchdog.is_unresponsive(it.chunk.device())
         });
@@ -234,7 +235,8 @@ impl<C: Chunks> Segments<C> {
     /// that has become unresponsive since the last call. The caller probes it with a read and calls
     /// [`Self::mark_responsive`] when that completes.
     pub(crate) async fn next_unresponsive(&self) -> Vec<C::Chunk> {
-        let (watchdog, unprobed) = (&self.inner.watchdog, &self.inner.unprobed);
+        let watchdog = &self.inner.watchdog;
+        let unprobed = &self.inner.unprobed;
         watchdog.started.wait_until(|| watchdog.has_pending_reads() || !unprobed.borrow().is_empty()).await;
         self.tick_later().await;
         unprobed.take()

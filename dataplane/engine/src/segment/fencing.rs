@@ -185,7 +185,8 @@ impl<C: Chunks> Segments<C> {
     /// Lists the replicas with these `numbers` on the visible stores. Fails if one of those is unreachable before
     /// [`Self::begin_serving`], or is the last.
     pub(crate) async fn list_range(&self, numbers: Numbers) -> Result<(), StoreError> {
-        let (stores, key) = (self.visible(), self.lane().key);
+        let stores = self.visible();
+        let key = self.lane().key;
         let list = async |at| self.store(at).refresh_range(key, numbers.clone()).await;
         let listings = join(stores.iter().map(&list)).await;
         for (at, listed) in stores.iter().zip(listings) {
@@ -297,7 +298,8 @@ impl<C: Chunks> Segments<C> {
         lag: Pin<&mut (dyn Future<Output = ()> + '_)>,
         deadline: Pin<&mut (dyn Future<Output = ()> + '_)>,
     ) -> Result<Listings, StoreError> {
-        let (fencing, key) = (&self.inner.fencing, self.lane().key);
+        let fencing = &self.inner.fencing;
+        let key = self.lane().key;
         let fence = |store_number| async move {
             let store = self.store(store_number);
             let list = || {
@@ -321,7 +323,8 @@ impl<C: Chunks> Segments<C> {
             Ok(inventory)
         };
         // Two spares suffice for new writes, but they lack the older segments.
-        let (pending_others, has_other) = (&Cell::new(stores.without(self.spares())), &Cell::new(false));
+        let pending_others = &Cell::new(stores.without(self.spares()));
+        let has_other = &Cell::new(false);
         let fence = |store_number| async move {
             let listed = fence(store_number).await;
             has_other.update(|has| has || (listed.is_ok() && !self.spares().contains(store_number)));
@@ -333,7 +336,8 @@ impl<C: Chunks> Segments<C> {
             lag.await;
         };
         let fences = stores.iter().map(|store_number| (store_number, fence(store_number)));
-        let (mut listings, visible_before) = (Listings::default(), self.visible());
+        let mut listings = Listings::default();
+        let visible_before = self.visible();
         for (store_number, listed) in self.join_with_lag(lag, deadline, fences).await {
             let store = StoreSet::single(store_number);
             match listed {

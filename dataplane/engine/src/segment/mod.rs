@@ -143,7 +143,8 @@ impl<C: Chunks> Inner<C> {
     ) -> Option<SegmentEntry<C::Chunk>> {
         let weight =
             |it: &Option<SegmentEntry<_>>| usize::from(it.as_ref().is_some_and(|it| it.source_count() > 0));
-        let (added, mut registry) = (weight(&entry), self.registry.borrow_mut());
+        let added = weight(&entry);
+        let mut registry = self.registry.borrow_mut();
         let stores = |it: &Option<SegmentEntry<_>>| it.as_ref().map_or(StoreSet::EMPTY, SegmentEntry::stores);
         let after = stores(&entry);
         let previous = match entry {
@@ -159,7 +160,8 @@ impl<C: Chunks> Inner<C> {
     /// Changes the entry of `segment`, if it is registered.
     fn update(&self, segment: SegmentId, change: impl FnOnce(&mut SegmentEntry<C::Chunk>)) {
         if let Some(entry) = self.registry.borrow_mut().get_mut(&segment) {
-            let (had_any, before) = (entry.source_count() > 0, entry.stores());
+            let had_any = entry.source_count() > 0;
+            let before = entry.stores();
             change(entry);
             self.stores.count_dependents(before, entry.stores());
             self.count.update(|count| count + usize::from(entry.source_count() > 0) - usize::from(had_any));
@@ -324,7 +326,8 @@ impl<C: Chunks> Segments<C> {
         make_pool: impl FnOnce(PoolPlan) -> BufPool + 'static,
     ) -> Self {
         let stripes = Stripes::new(lane, &layout, shards);
-        let (next, registry) = (Cell::new(1), RefCell::default());
+        let next = Cell::new(1);
+        let registry = RefCell::default();
         let infos = || stores.iter().map(C::info);
         let inner = Inner {
             lane,
@@ -489,7 +492,8 @@ impl<C: Chunks> Segments<C> {
     pub(crate) fn clear(&self) -> impl Future<Output = ()> + use<C> {
         self.inner.count.set(0);
         self.inner.stores.clear_dependents();
-        let (registry, stripes) = (self.inner.registry.take(), self.inner.stripes.clear());
+        let registry = self.inner.registry.take();
+        let stripes = self.inner.stripes.clear();
         async move {
             slices::drain(registry.into_values()).await;
             stripes.await;
@@ -577,7 +581,8 @@ impl<C: Chunks> Segments<C> {
     ) -> Vec<(u8, ChunkStat)> {
         let mut all = Vec::new();
         for at in self.visible().and(stores).iter() {
-            let (store, mut condition) = (self.store(at), |stat: &ChunkStat| condition(at, stat));
+            let store = self.store(at);
+            let mut condition = |stat: &ChunkStat| condition(at, stat);
             let chunks =
                 select_chunks_from(&store, self.lane(), self.horizon(), self.slice_items(), &mut condition);
             all.extend(chunks.await.into_iter().map(|stat| (at, stat)));
@@ -682,7 +687,8 @@ impl<C: Chunks> Segments<C> {
         offset: u32,
         buf: BufMut,
     ) -> impl Future<Output = Result<BufMut, StoreError>> + use<C> {
-        let (chunk, cipher) = (self.chunk_on(segment, store_number), self.cipher().clone());
+        let chunk = self.chunk_on(segment, store_number);
+        let cipher = self.cipher().clone();
         async move {
             match chunk {
                 Some(chunk) => Ok(cipher.decrypted(segment, offset, chunk.read(offset, buf).await?)),

@@ -132,7 +132,8 @@ impl<C: Chunks> Segments<C> {
         if !self.has_several_copysets() {
             return false;
         }
-        let (space, other_space) = (self.space_of(current), self.space_of(other));
+        let space = self.space_of(current);
+        let other_space = self.space_of(other);
         self.replicas_worth(self.redundancy(other), other_space)
             >= self.replicas_worth(self.redundancy(current), space)
             && match (space, other_space) {
@@ -218,7 +219,8 @@ impl<C: Chunks> Segments<C> {
         if let Some(assigned) = self.assigned_copyset(segment) {
             return assigned;
         }
-        let (listed, placed) = (self.stores_of(segment), self.placed_replicas(segment));
+        let listed = self.stores_of(segment);
+        let placed = self.placed_replicas(segment);
         if self.is_copyset(placed) {
             return placed;
         }
@@ -231,7 +233,8 @@ impl<C: Chunks> Segments<C> {
             let lacking = copyset.without(kept).iter();
             let possible: StoreSet =
                 lacking.filter(|at| self.is_usable(*at) && self.free_slots_in(*at) > 0).collect();
-            let (kept, count) = (copyset.and(kept).len(), self.inner.stores.spread.count_of(copyset));
+            let kept = copyset.and(kept).len();
+            let count = self.inner.stores.spread.count_of(copyset);
             // A kept store is in many copysets. The one that has replaced the lost copyset is the emptiest.
             (kept + possible.len(), kept, self.space_of(possible), Reverse(count))
         };

@@ -51,7 +51,8 @@ impl<C: Chunks> Segments<C> {
     /// Returns the stores to which `segment` should be copied, and can be now. A store outside its copyset takes a copy only
     /// if a checkpoint waits for that copy, or in place of a spare's replica that has failed or must move.
     pub(crate) fn missing_replicas(&self, segment: SegmentId) -> StoreSet {
-        let (placed, copyset) = (self.placed_replicas(segment), self.copyset_of(segment));
+        let placed = self.placed_replicas(segment);
+        let copyset = self.copyset_of(segment);
         let needs_spare = self.inner.below_minimum.borrow().contains(&segment)
             || !placed.includes(self.stores_of(segment).and(self.spares()));
         let wanted = if needs_spare { self.all() } else { copyset };

@@ -18,7 +18,8 @@ impl<C: Chunks> Segments<C> {
     /// Each copyset in turn takes as many of the further segments as it has space for. Any division guarantees the total,
     /// because a new segment goes to a copyset that has space.
     pub(crate) async fn reserve_space(&self, segments: u32, force: bool) -> Option<Result<(), u32>> {
-        let (copysets, mut shares) = (self.layout().copysets.clone(), [0; STORES_MAX]);
+        let copysets = self.layout().copysets.clone();
+        let mut shares = [0; STORES_MAX];
         let mut granted = 0;
         if copysets.len() > 1 {
             // The chunks that exist are part of the reservation, on whichever copyset they are.
@@ -58,7 +59,8 @@ impl<C: Chunks> Segments<C> {
         force: bool,
     ) -> Option<Result<(), u32>> {
         let requests = copyset.and(self.all()).without(self.absent()).iter().map(|store_number| {
-            let (store, share) = (self.store(store_number), shares[usize::from(store_number)]);
+            let store = self.store(store_number);
+            let share = shares[usize::from(store_number)];
             let reservation = Reservation { segments: share + further, replicas: 1 };
             let request: BoxedFuture<_> = Box::pin(store.reserve_space(self.lane(), reservation, force));
             (store_number, async move {

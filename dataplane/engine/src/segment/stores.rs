@@ -92,7 +92,8 @@ impl<C: Chunks> StoreTable<C> {
     }
 
     fn insert(&self, record: &StoreRecord, store: C) {
-        let (mut connected, at) = (self.connected.borrow_mut(), usize::from(record.number));
+        let mut connected = self.connected.borrow_mut();
+        let at = usize::from(record.number);
         let len = connected.len().max(at + 1);
         connected.resize(len, None);
         store.set_class(record.class);

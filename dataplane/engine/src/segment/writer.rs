@@ -120,7 +120,8 @@ impl<C: Chunks> SegmentWriter<C> {
     ) -> Result<Self, ReplicaError> {
         let created = segments.create_some(Reserve::of(kind), kind, epoch, segments.all()).await;
         let (segment, replicas) = created?;
-        let (bytes_max, align_bytes) = (segments.segment_bytes(), segments.align_bytes());
+        let bytes_max = segments.segment_bytes();
+        let align_bytes = segments.align_bytes();
         let segments = segments.clone();
         Ok(Self {
             segments,
@@ -215,15 +216,19 @@ impl<C: Chunks> SegmentWriter<C> {
         data: &[Buf],
         origin: Option<Origin>,
     ) -> impl Future<Output = Result<u32, ReplicaError>> + use<C> {
-        let (offset, epoch, stored) = (self.end, self.epoch, self.claim(data));
+        let offset = self.end;
+        let epoch = self.epoch;
+        let stored = self.claim(data);
         self.drop_absent();
         let mut replicas = self.replicas.clone();
         replicas.retain(|replica| !self.dropped.get().contains(replica.store_number));
         let gathers =
             origin.filter(|_| stored.is_some()).map(|it| self.plan_gathers(&replicas, &data[0], it));
-        let (segments, dropped) = (self.segments.clone(), Rc::clone(&self.dropped));
-        let (segment, all, cannot_gather) =
-            ((self.segment, self.kind), self.all(), Rc::clone(&self.cannot_gather));
+        let segments = self.segments.clone();
+        let dropped = Rc::clone(&self.dropped);
+        let segment = (self.segment, self.kind);
+        let all = self.all();
+        let cannot_gather = Rc::clone(&self.cannot_gather);
         async move {
             let stored = stored.ok_or(ReplicaError { store_number: 0, error: StoreError::OutOfRange })?;
             let gathers = gathers.unwrap_or_default();
@@ -261,7 +266,8 @@ impl<C: Chunks> SegmentWriter<C> {
         if !is_aligned || bytes > self.remaining_bytes() as usize {
             return None;
         }
-        let (offset, mut stored) = (self.end, SmallVec::new());
+        let offset = self.end;
+        let mut stored = SmallVec::new();
         for piece in data {
             stored.push(self.segments.cipher().encrypted(self.segment, self.end, piece.clone()));
             self.end += piece.len() as u32;
@@ -299,8 +305,11 @@ impl<C: Chunks> SegmentWriter<C> {
             return Vec::new();
         }
         let seed = self.secret().checksum_seed();
-        let (head, tail) = (data.slice(0, head_bytes), data.slice(tail.start, tail.len()));
-        let (length, ranges_at, checksum) = (data.len() as u32, ranges_at as u32, seed.checksum(data));
+        let head = data.slice(0, head_bytes);
+        let tail = data.slice(tail.start, tail.len());
+        let length = data.len() as u32;
+        let ranges_at = ranges_at as u32;
+        let checksum = seed.checksum(data);
         let gather = Gather { length, head, ranges_at, ranges, tail, seed, checksum };
         pairs.into_iter().map(|(replica, source)| (replica.clone(), source, gather.clone())).collect()
     }

@@ -108,8 +108,10 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Returns the state of the storage below the device. Does no I/O.
     #[must_use]
     pub fn backing(&self) -> BackingReport {
-        let (inner, backing) = (&self.inner, &self.inner.backing);
-        let (is_full, available_bytes) = (inner.is_backing_full(), inner.available_bytes(Priority::Data));
+        let inner = &self.inner;
+        let backing = &self.inner.backing;
+        let is_full = inner.is_backing_full();
+        let available_bytes = inner.available_bytes(Priority::Data);
         BackingReport {
             is_full,
             available_bytes,
@@ -137,7 +139,8 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
     fn available_bytes(&self, priority: Priority) -> Option<u64> {
         let file = self.backing.file.get()?;
         let geometry = self.superblock.get().geometry;
-        let (chunk_bytes, used) = (u64::from(geometry.chunk_bytes()), u64::from(self.used_slots()));
+        let chunk_bytes = u64::from(geometry.chunk_bytes());
+        let used = u64::from(self.used_slots());
         // Free slots may still have their blocks: those not yet discarded, and all in a preallocated file.
         let in_use_bytes = used * chunk_bytes + u64::from(geometry.slots) * u64::from(SLOT_HEADERS_BYTES);
         let bytes = file.free_bytes + file.allocated_bytes.saturating_sub(in_use_bytes);

@@ -313,7 +313,8 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
             }
             _ => SmallVec::new(),
         };
-        let (store, entry) = (Rc::clone(&self.store), Rc::clone(&self.entry));
+        let store = Rc::clone(&self.store);
+        let entry = Rc::clone(&self.entry);
         self.store.detacher.run(async move {
             match claim? {
                 Claim::Empty => Ok(()),

@@ -208,7 +208,8 @@ impl<'a, D: Disk> Writer<'a, D> {
     async fn write_structures(&self, superblock: &Superblock, first: u64) -> Result<(), DiskError> {
         let count = u64::from(superblock.geometry.fence_pages) + u64::from(superblock.geometry.slots);
         let mut in_flight = Slots::new(WRITES_MAX);
-        let (mut next, mut done) = (first, 0);
+        let mut next = first;
+        let mut done = 0;
         loop {
             while next < count && !in_flight.is_full() {
                 let _ = in_flight.insert(self.write_structure(superblock, next));

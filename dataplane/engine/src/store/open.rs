@@ -200,7 +200,8 @@ impl SuperblockRead {
 
 /// Returns the superblock of a device and the defect of the unused copy, if any.
 pub(crate) async fn superblock<D: Disk>(disk: &D) -> Result<(Superblock, Option<String>), OpenError> {
-    let (pool, completions) = (BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] }), &Cell::new(0));
+    let pool = BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] });
+    let completions = &Cell::new(0);
     let reader = Reader { disk, pool, completions };
     let size_bytes = disk.info().size_bytes;
     let first = if size_bytes >= PAGE as u64 { Some(0) } else { None };
@@ -226,7 +227,8 @@ pub async fn read_superblock<E: Env, D: Disk>(env: E, disk: &D) -> Result<Superb
 
 /// Returns true if the first page of `disk` holds `superblock`.
 pub(super) async fn is_first_superblock<D: Disk>(disk: &D, superblock: Superblock) -> bool {
-    let (pool, completions) = (BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] }), &Cell::new(0));
+    let pool = BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] });
+    let completions = &Cell::new(0);
     Reader { disk, pool, completions }.superblock(Some(0)).await == SuperblockRead::Superblock(superblock)
 }
 
@@ -284,8 +286,8 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// # Errors
     /// [`OpenError`]; nothing was written.
     pub async fn open_with(env: E, disk: D, options: OpenOptions) -> Result<Self, OpenError> {
-        let (completions, response_timeout) =
-            (Cell::new(0), options.response_timeout.unwrap_or(RESPONSE_TIMEOUT));
+        let completions = Cell::new(0);
+        let response_timeout = options.response_timeout.unwrap_or(RESPONSE_TIMEOUT);
         let opened = Self::read_all(env.clone(), disk, options, &completions);
         with_progress_timeout(env, response_timeout, &completions, opened)
             .await
@@ -425,8 +427,8 @@ impl<D: Disk> HeaderSource<'_, D> {
         let page_slots = TABLE_PAGE_ENTRIES as u32;
         let numbers = slots.start / page_slots..slots.end.div_ceil(page_slots);
         let saved = join(numbers.map(|number| self.saved_contents(number))).await;
-        let (device, sequence) =
-            (self.superblock.device, self.directory.as_ref().map_or(0, |it| it.sequence));
+        let device = self.superblock.device;
+        let sequence = self.directory.as_ref().map_or(0, |it| it.sequence);
         let pair_of = |(slot, content): (u32, Option<Content>)| {
             let content = content.filter(|content| self.fits(*content))?;
             Some(Pair {
@@ -440,7 +442,8 @@ impl<D: Disk> HeaderSource<'_, D> {
         let unsaved: Vec<_> =
             slots.clone().filter(|slot| pairs[(slot - slots.start) as usize].is_none()).collect();
         self.headers_read.update(|count| count + unsaved.len() as u32);
-        let (mut unsaved, mut in_flight) = (unsaved.into_iter(), Slots::new(READS_MAX));
+        let mut unsaved = unsaved.into_iter();
+        let mut in_flight = Slots::new(READS_MAX);
         loop {
             while !in_flight.is_full()
                 && let Some(slot) = unsaved.next()
@@ -499,8 +502,11 @@ async fn read_table<D: Disk>(
     report: &mut OpenReport,
 ) -> (Table, u64) {
     let superblock = source.superblock;
-    let (slots, mut table, mut sequence) = (superblock.geometry.slots, Table::default(), 0);
-    let (mut sequences, mut headers) = (vec![0; slots as usize], Vec::new().into_iter());
+    let slots = superblock.geometry.slots;
+    let mut table = Table::default();
+    let mut sequence = 0;
+    let mut sequences = vec![0; slots as usize];
+    let mut headers = Vec::new().into_iter();
     for slot in 0..slots {
         if headers.len() == 0 {
             pace(slot as usize, SLICE_SLOTS).await;
@@ -529,7 +535,8 @@ async fn read_table<D: Disk>(
                 continue;
             }
         };
-        let (data_start, key) = (superblock.geometry.data_start(slot), label.id.lane.key);
+        let data_start = superblock.geometry.data_start(slot);
+        let key = label.id.lane.key;
         let fence = table.fence_of(key, fences.get(key));
         let entry = Rc::new(ChunkEntry::new(label, slot, data_start, state, fence, None));
         register_chunk(&mut table, report, &sequences, entry);

@@ -43,7 +43,8 @@ impl<E: Env, D> StoreInner<E, D> {
     /// A lane frees its previous segment only with a checkpoint, for which the logs of other lanes must leave room for a while.
     /// A lane that has failed to create its segment on all replicas has deleted it, and needs no checkpoint.
     pub fn admit_log(&self, id: ChunkId, reserve: Reserve) -> u32 {
-        let (now, table) = (self.env.now(), self.table.borrow());
+        let now = self.env.now();
+        let table = self.table.borrow();
         let is_recent = |(other, at): (ChunkId, Instant)| {
             other.lane != id.lane
                 && now.since(at) < CHECKPOINT_TIME

@@ -55,7 +55,8 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// # Errors
     /// The device has failed or hangs, or the storage below it is full. Nothing is lost: the next opening reads the headers.
     pub async fn close(&self) -> Result<(), StoreError> {
-        let (inner, completions) = (&self.inner, &Cell::new(0));
+        let inner = &self.inner;
+        let completions = &Cell::new(0);
         inner.header_access.set(HeaderAccess::Closed);
         inner.device.check()?;
         // The table must not take the last free blocks of a file system, which the control state may need.
@@ -94,7 +95,8 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
 
     async fn erase_directory(&self) -> Result<(), StoreError> {
         self.header_access.set(HeaderAccess::Erasing);
-        let (superblock, mut page) = (self.superblock.get(), self.device.page().await);
+        let superblock = self.superblock.get();
+        let mut page = self.device.page().await;
         TableDirectory::empty(superblock.device).encode(as_page(&mut page));
         let erased = self.write_pair(superblock.geometry.directory_start(), Side::A, page).await;
         // The store may have been closed meanwhile.
@@ -115,7 +117,8 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
     /// saved until then, and no slot changes afterwards. Every entry is therefore final, whenever it is taken.
     async fn save_table(&self, writer: &Writer<'_, D>) -> Result<(), DiskError> {
         let superblock = self.superblock.get();
-        let (geometry, mut nonce) = (superblock.geometry, [0; 16]);
+        let geometry = superblock.geometry;
+        let mut nonce = [0; 16];
         self.env.fill_key(&mut nonce);
         let slots = slots_for_table(&self.table.borrow(), &geometry);
         let directory =
@@ -124,7 +127,8 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
 
         let mut pages = (0..page_count(&geometry))
             .map_while(|number| Some((number, directory.page_start(&geometry, number)?)));
-        let (mut in_flight, mut written) = (Slots::new(WRITES_MAX), 0);
+        let mut in_flight = Slots::new(WRITES_MAX);
+        let mut written = 0;
         loop {
             while !in_flight.is_full()
                 && let Some((number, start)) = pages.next()

@@ -43,7 +43,8 @@ const PLAN: PoolPlan = PoolPlan { limits: [1; 5] };
 
 /// Reads `bytes` at device offset `at`. Returns `None` after an error.
 async fn read<D: Disk>(disk: &D, at: u64, bytes: u64) -> Option<Vec<u8>> {
-    let (pool, mut all) = (BufPool::on_heap(PLAN), Vec::new());
+    let pool = BufPool::on_heap(PLAN);
+    let mut all = Vec::new();
     while (all.len() as u64) < bytes {
         let buf = pool.alloc((bytes - all.len() as u64).min(MAX_BYTES as u64) as usize).await;
         all.extend_from_slice(&disk.read(at + all.len() as u64, buf).await.ok()?);
@@ -52,8 +53,11 @@ async fn read<D: Disk>(disk: &D, at: u64, bytes: u64) -> Option<Vec<u8>> {
 }
 
 async fn read_half<D: Disk>(disk: &D, superblock: &Superblock, half: usize) -> Half {
-    let (start, limit) = (superblock.geometry.state_start(half), u64::from(superblock.geometry.state_bytes));
-    let (mut found, mut last, mut is_intact) = (Half::default(), None::<StateFrame>, true);
+    let start = superblock.geometry.state_start(half);
+    let limit = u64::from(superblock.geometry.state_bytes);
+    let mut found = Half::default();
+    let mut last = None::<StateFrame>;
+    let mut is_intact = true;
     while found.used_bytes < limit {
         let at = start + found.used_bytes;
         let Some(mut bytes) = read(disk, at, PAGE_BYTES.into()).await else { break };
@@ -132,7 +136,8 @@ pub async fn read_state_area<D: Disk>(disk: &D) -> Result<StoredState, OpenError
     let (superblock, defect) = superblock(disk).await?;
     let lacks_first_superblock = defect.is_some() && !is_first_superblock(disk, superblock).await;
     let (mut halves, newer) = read_halves(disk, &superblock).await;
-    let (sequence, mut is_cut_short) = (halves[newer].sequence.unwrap_or(0), false);
+    let sequence = halves[newer].sequence.unwrap_or(0);
+    let mut is_cut_short = false;
     for (number, half) in halves.iter().enumerate() {
         is_cut_short |= has_later_frame(disk, &superblock, number, half.intact_bytes, sequence).await;
     }
@@ -199,7 +204,8 @@ impl<E: Env, D: Disk> StateArea<E, D> {
     /// # Errors
     /// [`StateError`]. Only [`Self::replace`] can succeed afterwards.
     pub async fn append(&mut self, payload: &[u8]) -> Result<(), StateError> {
-        let (at, previous) = (self.used_bytes[0], self.last_crc.take().ok_or_else(|| self.no_room())?);
+        let at = self.used_bytes[0];
+        let previous = self.last_crc.take().ok_or_else(|| self.no_room())?;
         let (frame, crc) = self.frame(at, previous, payload)?;
         self.used_bytes = [at + frame.len() as u64; 2];
         join([0, 1].map(|half| self.write(half, at, &frame))).await.into_iter().collect::<Result<(), _>>()?;
@@ -219,7 +225,9 @@ impl<E: Env, D: Disk> StateArea<E, D> {
             return Err(self.no_room());
         }
         self.sequence = self.sequence.saturating_add(1);
-        let (sequence, payload_bytes, payload_crc) = (self.sequence, payload.len() as u32, crc32c(payload));
+        let sequence = self.sequence;
+        let payload_bytes = payload.len() as u32;
+        let payload_crc = crc32c(payload);
         let header = StateFrame { device, sequence, previous, payload_bytes, payload_crc }.encode();
         let mut frame = [&header[..], payload].concat();
         frame.resize(space_bytes as usize, 0);
@@ -227,7 +235,8 @@ impl<E: Env, D: Disk> StateArea<E, D> {
     }
 
     async fn write(&self, half: usize, at: u64, bytes: &[u8]) -> Result<(), StoreError> {
-        let (inner, pool) = (&self.store.inner, self.store.inner.env.pool(PLAN));
+        let inner = &self.store.inner;
+        let pool = self.store.inner.env.pool(PLAN);
         let start = inner.superblock.get().geometry.state_start(half) + at;
         for (piece, at) in bytes.chunks(MAX_BYTES).zip((start..).step_by(MAX_BYTES)) {
             let mut buf = pool.alloc(piece.len()).await;

@@ -52,7 +52,8 @@ pub(super) fn start<E: Env, D: Disk>(inner: &Rc<StoreInner<E, D>>) {
 
 /// Returns the next slot to discard, and records it in the table.
 fn claim_next<E: Env, D: Disk>(inner: &StoreInner<E, D>) -> Option<u32> {
-    let (geometry, now) = (inner.superblock.get().geometry, inner.env.now());
+    let geometry = inner.superblock.get().geometry;
+    let now = inner.env.now();
     let mut table = inner.table.borrow_mut();
     let recent = table.allocated_at.len() - table.allocated_at.partition_point(|at| at.plus(RECENT) <= now);
     // Other files must not run out of space meanwhile.

@@ -264,7 +264,8 @@ impl<C: Chunks> Stripes<C> {
     pub fn clear(&self) -> impl Future<Output = ()> + use<C> {
         self.codes.take();
         self.dependents.take();
-        let (by_source, all) = (self.by_source.take(), self.all.take());
+        let by_source = self.by_source.take();
+        let all = self.all.take();
         async move {
             slices::drain(by_source).await;
             slices::drain(all).await;
@@ -285,7 +286,8 @@ impl<C: Chunks> Stripes<C> {
         lag: impl Future<Output = ()>,
         deadline: impl Future<Output = ()>,
     ) -> Result<bool, StoreError> {
-        let (fenced, responded) = (RefCell::new(None), WaitList::default());
+        let fenced = RefCell::new(None);
+        let responded = WaitList::default();
         let stores = self.stores();
         let visible = || stores.iter().filter(|store| store.is_visible()).count();
         let visible_before = visible();

@@ -91,7 +91,8 @@ impl<C: Chunks> Stripes<C> {
     /// Returns the copyset on which `stripe` belongs. That is the one which it can complete with the fewest copies. The result
     /// is empty if the lane no longer has an erasure code.
     pub(super) fn copyset_of(&self, stripe: &Stripe<C::Chunk>) -> StoreSet {
-        let (all, listed) = (self.stores(), stripe.listed_stores());
+        let all = self.stores();
+        let listed = stripe.listed_stores();
         if let [only] = all.copysets[..] {
             return only;
         }
@@ -137,7 +138,8 @@ impl<C: Chunks> Stripes<C> {
     /// Returns the store to which shard `index` of `stripe` can be written now. Returns `None` if the shard is healthy and in
     /// place, or if a source or a device is lacking.
     pub fn target_of(&self, stripe: &Stripe<C::Chunk>, index: u8) -> Option<u8> {
-        let (all, copyset) = (self.stores(), self.copyset_of(stripe));
+        let all = self.stores();
+        let copyset = self.copyset_of(stripe);
         if Self::is_within(stripe, index, copyset, Shard::is_healthy) {
             return None;
         }

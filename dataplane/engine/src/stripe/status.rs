@@ -57,10 +57,12 @@ impl<C: Chunks> Stripes<C> {
     /// Returns the status of `stripes`, except for [`ShardStatus::outdated_stripes`] and [`ShardStatus::vacated`]. If the lane
     /// has several copysets for stripes, also returns how many of `stripes` belong on each.
     pub fn status(&self, stripes: &[Rc<Stripe<C::Chunk>>]) -> (ShardStatus, Vec<u64>) {
-        let (mut status, copysets) = (ShardStatus::default(), &self.stores().copysets);
+        let mut status = ShardStatus::default();
+        let copysets = &self.stores().copysets;
         let mut counts = vec![0; if copysets.len() > 1 { copysets.len() } else { 0 }];
         for stripe in stripes {
-            let (code, length) = (stripe.record.code, u64::from(stripe.record.length));
+            let code = stripe.record.code;
+            let length = u64::from(stripe.record.length);
             let usable = stripe.count(Shard::is_usable);
             let spare = usable.saturating_sub(code.data());
             status.stripes += 1;

@@ -94,7 +94,8 @@ impl<C: Chunks> Stripes<C> {
     /// Follows `layout`. `stores` has one element for each of its records for shards. A new store is invisible until it has
     /// been fenced.
     pub fn set_layout(&self, layout: &Layout, stores: Vec<C>) {
-        let (before, records) = (self.stores(), &layout.shard_stores);
+        let before = self.stores();
+        let records = &layout.shard_stores;
         assert_eq!(records.len(), stores.len(), "each record has a store");
         let track = |(record, store): (&StoreRecord, C)| {
             let &StoreRecord { number, joined, domain, class, .. } = record;
@@ -133,7 +134,8 @@ impl<C: Chunks> Stripes<C> {
         let found = stripe.shards.borrow().iter().flatten().map(|shard| shard.id.store_number).collect();
         let after =
             if stripe.sources().is_empty() { StoreSet::EMPTY } else { stripe.listed_stores().with(found) };
-        let (before, mut counts) = (stripe.counted.replace(after), self.dependents.borrow_mut());
+        let before = stripe.counted.replace(after);
+        let mut counts = self.dependents.borrow_mut();
         for number in before.without(after).iter() {
             counts.entry(number).and_modify(|count| *count -= 1);
         }
@@ -148,7 +150,8 @@ impl<C: Chunks> Stripes<C> {
     /// Returns the leaving stores on which no stripe depends, and in which no shard is being written. The whole segment
     /// table must be loaded.
     pub fn unneeded_stores(&self) -> StoreSet {
-        let (stores, claimed) = (self.stores(), self.claimed.borrow().values().copied().collect());
+        let stores = self.stores();
+        let claimed = self.claimed.borrow().values().copied().collect();
         stores
             .select(|store| self.dependent_count(store.number) == 0)
             .without(stores.regular)

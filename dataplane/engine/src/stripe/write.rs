@@ -234,7 +234,8 @@ impl<C: Chunks> Stripes<C> {
     ///
     /// An unlisted chunk is retained while it may be the only one of its shard, as for replicas.
     fn is_garbage(&self, stat: &ChunkStat) -> bool {
-        let (number, index) = (stat.id.segment, stat.id.shard_index());
+        let number = stat.id.segment;
+        let index = stat.id.shard_index();
         if self.claimed.borrow().contains_key(&(number, index)) {
             return false;
         }

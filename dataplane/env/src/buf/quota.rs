@@ -71,7 +71,8 @@ impl BufOwner {
         match address.to_canonical() {
             IpAddr::V4(address) => Self(u64::from(address.to_bits()).max(1)),
             IpAddr::V6(address) => {
-                let (network, host) = ((address.to_bits() >> 64) as u64, address.to_bits() as u64);
+                let network = (address.to_bits() >> 64) as u64;
+                let host = address.to_bits() as u64;
                 let hash = network.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ host;
                 Self(IPV6 | ((hash ^ (hash >> 47)) % IPV6))
             }

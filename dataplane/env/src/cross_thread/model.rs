@@ -33,7 +33,8 @@ pub fn spawn<T: Send + 'static>(body: impl FnOnce() -> T + Send + 'static) -> Jo
 
 /// Runs `future` on this thread of a model, and polls it again only after a wakeup.
 pub fn block_on<F: Future>(future: F) -> F::Output {
-    let (mut future, signal) = (pin!(future), Arc::new(Signal::default()));
+    let mut future = pin!(future);
+    let signal = Arc::new(Signal::default());
     let waker = Waker::from(Arc::clone(&signal));
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {

@@ -86,7 +86,8 @@ impl SpanFilter {
     /// Returns the indexes of the counters of `span`, or `None` if `span` is long or empty.
     #[inline]
     fn counters_of(span: Span) -> Option<impl Iterator<Item = usize>> {
-        let (first, last) = (span.first >> Self::CELL_SHIFT, span.end.wrapping_sub(1) >> Self::CELL_SHIFT);
+        let first = span.first >> Self::CELL_SHIFT;
+        let last = span.end.wrapping_sub(1) >> Self::CELL_SHIFT;
         let is_short = span.first < span.end && last - first < Self::SPAN_CELLS_MAX;
         is_short.then(|| (first..last + 1).map(|cell| cell as usize % Self::COUNTERS))
     }
@@ -215,7 +216,8 @@ impl<O> Table<O> {
         from: &mut usize,
     ) -> Option<Waker> {
         while self.blocked > 0 && *from < self.spans.len() {
-            let (span, entry) = (self.spans[*from], &mut self.entries[*from]);
+            let span = self.spans[*from];
+            let entry = &mut self.entries[*from];
             *from += 1;
             if !(released.conflicts(span, entry) && later.contains(&entry.sequence)) {
                 continue;
@@ -279,7 +281,8 @@ impl<O: Copy> RangeLock<O> {
     #[inline]
     fn enqueue(&self, ranges: impl Iterator<Item = LockRange>, owner: O) -> LockGuard<'_, O> {
         let mut table = self.table.borrow_mut();
-        let (mut head, mut is_uncontended) = (None, true);
+        let mut head = None;
+        let mut is_uncontended = true;
         for range in ranges {
             let (index, blockers) = table.insert(range, owner, head);
             head = Some(index);
@@ -328,7 +331,8 @@ impl<O> RangeLock<O> {
             let range;
             (range, next) = table.remove(index, ticket.sequence);
             // The upper bound excludes requests that a waker queues: they never counted this range.
-            let (later, mut from) = (ticket.sequence + 1..table.next_sequence, 0);
+            let later = ticket.sequence + 1..table.next_sequence;
+            let mut from = 0;
             while let Some(waker) = table.unblock_next(range, &later, &mut from) {
                 drop(table);
                 waker.wake();

@@ -112,7 +112,8 @@ impl Driver {
     /// `status` is its completion status, or `None` after a timeout.
     pub(super) fn retry(&mut self, queue: usize, slot: u16, now: Instant, status: Option<Status>) {
         let command = &self.queues[queue].slots[usize::from(slot)];
-        let (attempts, operation) = (command.attempts, command.operation);
+        let attempts = command.attempts;
+        let operation = command.operation;
         if operation == Operation::Flush && status.is_none() && self.planted(Planted::ForgetFlush) {
             self.finish(queue, slot, Ok(()));
             return;
@@ -145,8 +146,10 @@ impl Driver {
     /// Delivers the outcome of a command that the controller no longer owns.
     pub(super) fn finish(&mut self, queue: usize, slot: u16, result: Result<(), IoError>) {
         let command = &self.queues[queue].slots[usize::from(slot)];
-        let (token, operation, nsid, flush_watermark) =
-            (command.token, command.operation, command.nsid, command.flush_watermark);
+        let token = command.token;
+        let operation = command.operation;
+        let nsid = command.nsid;
+        let flush_watermark = command.flush_watermark;
         if result.is_ok()
             && let Some(namespace) = self.namespaces.iter_mut().find(|ns| ns.nsid == nsid)
         {

@@ -95,7 +95,8 @@ impl Driver {
         self.queues[queue].slots[usize::from(slot)].stage = Stage::Aborting(until);
         let limit = self.info.as_ref().map_or(1, |info| info.aborts_max);
         if self.admin.may_abort(limit) {
-            let (id, cid) = (self.queues[queue].ring.id(), self.queues[queue].cid(slot));
+            let id = self.queues[queue].ring.id();
+            let cid = self.queues[queue].cid(slot);
             let entry = Entry::new(admin::ABORT).dword(10, u32::from(cid) << 16 | u32::from(id));
             // An Abort that times out resets the controller, so its deadline is later than the command's.
             let deadline = until.plus(self.config.admin_timeout);

@@ -98,7 +98,8 @@ impl Driver {
             self.events_unsupported = true;
             return;
         }
-        let (kind, information) = ((completion.result & 7) as u8, (completion.result >> 8) as u8);
+        let kind = (completion.result & 7) as u8;
+        let information = (completion.result >> 8) as u8;
         self.emit(Event::Asynchronous { kind, information });
         match (kind, information) {
             (0, _) => self.enqueue_query(Query::Errors),

@@ -92,7 +92,8 @@ impl Driver {
     pub fn new(config: Config) -> Self {
         let layout = config.layout;
         let queue = |index: u16| {
-            let (submissions, completions) = (layout.submissions(index), layout.completions(index));
+            let submissions = layout.submissions(index);
+            let completions = layout.completions(index);
             IoQueue::new(index, Ring::new(index + 1, layout.depth(), submissions, completions))
         };
         Self {

@@ -134,7 +134,8 @@ impl Driver {
     ///
     /// Returns `None` if the queue is in use or does not currently exist on the controller.
     pub fn delegate(&mut self, queue: usize) -> Option<ReadQueue> {
-        let (is_ready, shadow) = (self.is_ready(), self.doorbells.shadow);
+        let is_ready = self.is_ready();
+        let shadow = self.doorbells.shadow;
         let io = self.queues.get_mut(queue)?;
         if !is_ready || io.delegated.is_some() || io.absent || io.broken || io.used() > 0 {
             return None;

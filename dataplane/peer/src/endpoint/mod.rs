@@ -344,7 +344,8 @@ impl<E: Env> Endpoint<E> {
         client: u64,
         windows: &Windows,
     ) -> Result<Registration, Refusal> {
-        let (incoming, key) = (&self.incoming, (node, client));
+        let incoming = &self.incoming;
+        let key = (node, client);
         let mut sessions = incoming.sessions.borrow_mut();
         if let Some(previous) = sessions.remove(&key)
             && !self.shared.has_bug(Planted::OldConnectionKept)

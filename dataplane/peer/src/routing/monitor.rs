@@ -139,9 +139,13 @@ impl<E: Env> Watcher<E> {
 
     /// Changes the route as paths fail and recover. Never completes.
     async fn run(&self) {
-        let (env, routes, peer) = (&self.shared.env, &self.shared.config.routes, self.peer);
-        let (mut relay, mut trial_time) = (None::<NodeId>, Duration::ZERO);
-        let (mut probation, mut repaired_at) = (CONFIRMATIONS, None::<Instant>);
+        let env = &self.shared.env;
+        let routes = &self.shared.config.routes;
+        let peer = self.peer;
+        let mut relay = None::<NodeId>;
+        let mut trial_time = Duration::ZERO;
+        let mut probation = CONFIRMATIONS;
+        let mut repaired_at = None::<Instant>;
         loop {
             let repaired = async {
                 match relay {
@@ -192,14 +196,16 @@ impl<E: Env> Watcher<E> {
 
     /// Sends probes until one fails or is late, or several large ones are slow.
     async fn await_suspicion(&self, probe: &Probe<E::Stream>) {
-        let (env, allowance) = (&self.shared.env, 4 * probe.round_trip);
+        let env = &self.shared.env;
+        let allowance = 4 * probe.round_trip;
         let mut slow_probes = 0;
         while slow_probes < CONFIRMATIONS {
             // Large clusters send fewer full-size probes per link, to limit their idle traffic.
             let count = (self.shared.config.routes.peer_count() / 2).clamp(4, 8);
             for number in 1..=count {
                 self.sleep(PROBE_INTERVAL).await;
-                let (began, bytes) = (env.now(), if number == count { FULL_BYTES } else { 1 });
+                let began = env.now();
+                let bytes = if number == count { FULL_BYTES } else { 1 };
                 if within(env, MARGIN + allowance, probe.send(bytes)).await.is_err() {
                     return;
                 }
@@ -214,7 +220,9 @@ impl<E: Env> Watcher<E> {
     /// Repeats trials of the current path until one is fast. Each gets the full timeouts, so that connections
     /// do not pile up at a paused peer.
     async fn await_recovery(&self, relay: Option<NodeId>) -> Probe<E::Stream> {
-        let (symptom, mut stalls, mut pause) = (Cell::new(Symptom::Unreachable), 0, PROBE_INTERVAL);
+        let symptom = Cell::new(Symptom::Unreachable);
+        let mut stalls = 0;
+        let mut pause = PROBE_INTERVAL;
         loop {
             let probe = trial(&self.shared, self.peer, relay, &symptom).await.ok();
             let is_fast = probe.as_ref().is_some_and(|it| it.trial_time <= MARGIN + 16 * it.round_trip);
@@ -238,8 +246,10 @@ impl<E: Env> Watcher<E> {
 
     /// Tries the other paths in turn, ever more slowly, until one beats that through `current`.
     async fn search(&self, current: Option<NodeId>) -> Winner {
-        let (env, routes) = (&self.shared.env, &self.shared.config.routes);
-        let (mut untried, mut pause) = (Vec::<Option<NodeId>>::new(), SEARCH_PAUSE_MIN);
+        let env = &self.shared.env;
+        let routes = &self.shared.config.routes;
+        let mut untried = Vec::<Option<NodeId>>::new();
+        let mut pause = SEARCH_PAUSE_MIN;
         self.sleep(MARGIN).await;
         loop {
             if untried.is_empty() {
@@ -272,7 +282,8 @@ impl<E: Env> Watcher<E> {
         challenger: Option<NodeId>,
         timeout: Duration,
     ) -> Option<Winner> {
-        let (shared, peer) = (&*self.shared, self.peer);
+        let shared = &*self.shared;
+        let peer = self.peer;
         let [symptom, unused] = [Symptom::Unreachable; 2].map(Cell::new);
         let challenge = async || {
             let probe = within(&shared.env, timeout, trial(shared, peer, challenger, &unused)).await.ok()?;
@@ -299,7 +310,8 @@ impl<E: Env> Watcher<E> {
 
     /// Waits until the direct link has passed `trials` consecutive trials, each within `time_max`.
     async fn await_repair(&self, trials: u32, time_max: Duration) {
-        let (symptom, mut passed) = (Cell::new(Symptom::Unreachable), 0);
+        let symptom = Cell::new(Symptom::Unreachable);
+        let mut passed = 0;
         loop {
             let result = trial(&self.shared, self.peer, None, &symptom).await;
             if result.is_ok_and(|probe| probe.trial_time <= time_max) {

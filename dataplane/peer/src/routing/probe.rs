@@ -28,7 +28,9 @@ const FLOWING_READS_MIN: u32 = 4;
 
 /// The contents of probes. A network that compresses would turn zeros into small packets.
 static PADDING: [u8; FULL_BYTES] = {
-    let (mut bytes, mut state, mut index) = ([0; FULL_BYTES], 1_u64, 0);
+    let mut bytes = [0; FULL_BYTES];
+    let mut state = 1_u64;
+    let mut index = 0;
     while index < FULL_BYTES {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         bytes[index] = (state >> 56) as u8;
@@ -54,7 +56,8 @@ pub(super) async fn trial<E: Env>(
     relay: Option<NodeId>,
     symptom: &Cell<Symptom>,
 ) -> Result<Probe<E::Stream>, ConnectionError> {
-    let (env, routes) = (&shared.env, &shared.config.routes);
+    let env = &shared.env;
+    let routes = &shared.config.routes;
     let reach = |stage: Symptom| symptom.update(|reached| reached.max(stage));
     symptom.set(Symptom::Unreachable);
     let mut error = NetError::Unreachable("the node has no address".into()).into();
@@ -91,7 +94,9 @@ impl<S: Stream> Probe<S> {
 }
 
 async fn echo(stream: &impl Stream, bytes: usize, on_flowing: impl Fn()) -> Result<(), ConnectionError> {
-    let (mut sent, mut received, mut reads) = (0, 0, 0);
+    let mut sent = 0;
+    let mut received = 0;
+    let mut reads = 0;
     poll_fn(|cx: &mut Context<'_>| -> Poll<Result<(), ConnectionError>> {
         while sent < bytes
             && let Poll::Ready(len) =

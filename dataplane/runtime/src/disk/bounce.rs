@@ -30,7 +30,8 @@ impl Bounce {
             return Ok(spare);
         }
         let slab = memory::map(PLAN.total_bytes())?;
-        let (range, huge) = (slab.range(), slab.huge);
+        let range = slab.range();
+        let huge = slab.huge;
         // This slab is not registered with any ring: its index is above all of theirs.
         Ok(Self { pool: BufPool::on_slab(PLAN, slab.pages, u16::MAX), range, huge })
     }

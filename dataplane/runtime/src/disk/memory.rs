@@ -77,7 +77,8 @@ impl Chunks {
 
     /// Returns chunk `at` for a write at `offset`, allocating it zeroed if necessary.
     fn get_or_allocate(&mut self, at: usize, offset: usize) -> Result<&mut [u8], DiskError> {
-        let (region, chunk) = (at / REGION_CHUNKS, at % REGION_CHUNKS);
+        let region = at / REGION_CHUNKS;
+        let chunk = at % REGION_CHUNKS;
         let table = region / TABLE_REGIONS;
         if table >= self.tables.len() {
             self.tables.resize_with(table + 1, || None);
@@ -96,7 +97,8 @@ impl Chunks {
     }
 
     fn remove(&mut self, at: usize) {
-        let (region, chunk) = (at / REGION_CHUNKS, at % REGION_CHUNKS);
+        let region = at / REGION_CHUNKS;
+        let chunk = at % REGION_CHUNKS;
         let Some(Some(table)) = self.tables.get_mut(region / TABLE_REGIONS) else { return };
         let slot = &mut table[region % TABLE_REGIONS];
         let Some(region) = slot.as_mut().filter(|region| region.has(chunk)) else { return };
@@ -224,7 +226,8 @@ impl MemoryDisk {
         let chunks = self.inner.chunks.borrow();
         let mut extents = Vec::<DiskExtent>::new();
         for (chunk, offset, len) in parts(range.start, range.len).take(ALLOCATION_CHUNKS_MAX) {
-            let (allocated, len) = (chunks.get(chunk).is_some(), len as u64);
+            let allocated = chunks.get(chunk).is_some();
+            let len = len as u64;
             if let Some(last) = extents.last_mut().filter(|last| last.allocated == allocated) {
                 last.range.len += len;
                 continue;

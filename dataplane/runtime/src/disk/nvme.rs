@@ -66,7 +66,8 @@ impl OpenNamespace {
     }
 
     pub(crate) fn info(&self) -> DiskInfo {
-        let (info, controller) = (&self.info, &self.controller);
+        let info = &self.info;
+        let controller = &self.controller;
         let block_bytes = 1 << info.block_shift;
         let can_discard = controller.info.deallocate && !self.read_only;
         DiskInfo {
@@ -137,7 +138,8 @@ impl OpenNamespace {
 
     fn latch(&self, cause: String) -> DiskError {
         if self.latch.set(cause.clone()).is_ok() {
-            let (pci, nsid) = (self.controller.address, self.nsid);
+            let pci = self.controller.address;
+            let nsid = self.nsid;
             tracing::error!(%pci, nsid, failure = cause, "device failed; rejecting further writes");
         }
         DiskError::Medium(cause)
@@ -292,7 +294,8 @@ impl NvmeDevice {
             inner.core.shut_down(Instant(now_ns));
         }
         if inner.core.is_stopped() {
-            let (controller, open) = (Arc::clone(&self.controller), inner.core.platform.take_resources());
+            let controller = Arc::clone(&self.controller);
+            let open = inner.core.platform.take_resources();
             let thread = std::thread::Builder::new().name("nvme-return".into()).spawn(move || {
                 if is_owner {
                     controller.drop_read_queues();
@@ -616,7 +619,8 @@ impl NvmeDisk {
 
     /// Splits a range into commands.
     fn parts(&self, operation: Operation, start: u64, len: u64) -> impl Iterator<Item = Part> + use<> {
-        let (nsid, shift) = (self.open.nsid, self.open.info.block_shift);
+        let nsid = self.open.nsid;
+        let shift = self.open.info.block_shift;
         let max = self.open.controller.info.blocks_max(operation, shift);
         let boundary = if operation.has_data() { self.open.info.boundary_blocks } else { 0 };
         let first = start >> shift;
@@ -669,7 +673,8 @@ impl NvmeDisk {
             memcpy::copy(CopyPath::Bounce, &mut copy, &data);
             copy.freeze()
         };
-        let (operation, len) = (Operation::Write { fua: durability == Durability::Fua }, data.len() as u64);
+        let operation = Operation::Write { fua: durability == Durability::Fua };
+        let len = data.len() as u64;
         self.run(operation, start, len, OpBuffer::Write(data)).await.1
     }
 
@@ -719,7 +724,8 @@ impl Disk for NvmeDisk {
             if buf.is_empty() {
                 return Ok(buf);
             }
-            let (len, is_mapped) = (buf.len(), disk.is_dma_capable(buf.as_ptr().addr(), buf.len()));
+            let len = buf.len();
+            let is_mapped = disk.is_dma_capable(buf.as_ptr().addr(), buf.len());
             let (dma_buf, mut original) =
                 if is_mapped { (buf, None) } else { (disk.device.bounce.pool.alloc(len).await, Some(buf)) };
             let (buffer, result) =

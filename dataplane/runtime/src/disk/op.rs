@@ -143,7 +143,8 @@ impl RingOp for Op {
             (Kind::Read, OpBuffer::Read(buf)) => {
                 let slab = if_registered(buf.slab());
                 let rest = &mut buf[self.done..];
-                let (at, len) = (rest.as_mut_ptr(), rest.len() as u32);
+                let at = rest.as_mut_ptr();
+                let len = rest.len() as u32;
                 match slab {
                     Some(slab) => opcode::ReadFixed::new(fd, at, len, slab).offset(offset).build(),
                     None => opcode::Read::new(fd, at, len).offset(offset).build(),
@@ -153,7 +154,8 @@ impl RingOp for Op {
                 let flags = write_flags(&self.target, durability);
                 let slab = if_registered(buf.slab());
                 let rest = &buf[self.done..];
-                let (at, len) = (rest.as_ptr(), rest.len() as u32);
+                let at = rest.as_ptr();
+                let len = rest.len() as u32;
                 match slab {
                     Some(slab) => {
                         opcode::WriteFixed::new(fd, at, len, slab).offset(offset).rw_flags(flags).build()

@@ -298,7 +298,8 @@ impl OpenDevice {
         match self.opened {
             Opened::Kernel(shared) => Ok(Device::kernel(KernelDisk::new(queues.ring()?, shared))),
             Opened::Generic(generic) => {
-                let (reactor, ring) = (Rc::clone(queues.reactor()), queues.passthrough_ring()?);
+                let reactor = Rc::clone(queues.reactor());
+                let ring = queues.passthrough_ring()?;
                 Ok(Device::passthrough(PassthroughDisk::new(reactor, ring, generic)))
             }
             Opened::Namespace(namespace) => {

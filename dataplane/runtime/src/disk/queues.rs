@@ -130,7 +130,8 @@ impl DiskQueues {
     /// Polls all controllers. Returns true if there was any work.
     #[inline]
     pub(crate) fn poll_devices(&self) -> bool {
-        let (mut did_work, mut is_closed) = (false, false);
+        let mut did_work = false;
+        let mut is_closed = false;
         for device in self.devices.borrow().iter() {
             did_work |= device.poll(self.reactor.now_ns());
             is_closed |= Rc::strong_count(device) == 1 && device.close(self.reactor.now_ns());

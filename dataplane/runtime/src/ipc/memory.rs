@@ -65,7 +65,8 @@ unsafe impl Send for Pages {}
 
 impl Pages {
     fn map(fd: BorrowedFd<'_>, offset: u64, bytes: usize) -> io::Result<Self> {
-        let (flags, offset) = (libc::MAP_SHARED | libc::MAP_NORESERVE, offset.cast_signed());
+        let flags = libc::MAP_SHARED | libc::MAP_NORESERVE;
+        let offset = offset.cast_signed();
         // SAFETY: a mapping at an address of the kernel's choice touches no memory that exists.
         let start = unsafe { libc::mmap(ptr::null_mut(), bytes, READ_WRITE, flags, fd.as_raw_fd(), offset) };
         if start == libc::MAP_FAILED {

@@ -88,7 +88,8 @@ pub fn receive_with_descriptors(
 ) -> io::Result<usize> {
     let mut space = [MaybeUninit::<u8>::uninit(); RECEIVED_CONTROL_BYTES];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let (mut slices, flags) = ([IoSliceMut::new(bytes)], RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC);
+    let mut slices = [IoSliceMut::new(bytes)];
+    let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
     let received = retry_on_intr(|| rustix::net::recvmsg(socket, &mut slices, &mut control, flags))?;
     for message in control.drain() {
         if let RecvAncillaryMessage::ScmRights(fds) = message {
@@ -104,7 +105,8 @@ pub fn receive_with_descriptors(
 /// Like [`receive_with_descriptors`], at the expense of the account of `socket`. If that cannot pay, the descriptors stay in
 /// the socket, and are released with it.
 fn receive(socket: &Descriptor, bytes: &mut [u8], descriptors: &mut Vec<Descriptor>) -> io::Result<usize> {
-    let (mut slices, flags) = ([IoSliceMut::new(bytes)], RecvFlags::DONTWAIT | RecvFlags::PEEK);
+    let mut slices = [IoSliceMut::new(bytes)];
+    let flags = RecvFlags::DONTWAIT | RecvFlags::PEEK;
     let mut no_room = RecvAncillaryBuffer::default();
     let next = retry_on_intr(|| rustix::net::recvmsg(socket, &mut slices, &mut no_room, flags))?;
     if next.bytes == 0 {

@@ -16,7 +16,8 @@ impl Mapping {
     /// Creates a mapping. If `allow_hugepage` is set, the kernel may back it with one transparent hugepage.
     pub(crate) fn map(allow_hugepage: bool) -> io::Result<Self> {
         let bytes = 2 * MAPPING_BYTES;
-        let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         // SAFETY: a fresh anonymous mapping touches no memory that exists.
         let memory = unsafe { libc::mmap(ptr::null_mut(), bytes, access, flags, -1, 0) };
         if memory == libc::MAP_FAILED {

@@ -30,7 +30,8 @@ pub(crate) struct Endpoints<M> {
 /// Creates the links between `doorbells.len()` reactors, each holding `capacity` messages.
 pub(crate) fn links<M>(doorbells: Vec<Arc<Doorbell>>, capacity: usize) -> Vec<Endpoints<M>> {
     let doorbells: Arc<[Arc<Doorbell>]> = doorbells.into();
-    let (count, capacity) = (doorbells.len(), capacity.max(1));
+    let count = doorbells.len();
+    let capacity = capacity.max(1);
     let mut endpoints: Vec<Endpoints<M>> = (0..count)
         .map(|local_id| Endpoints {
             local_id: ReactorId(local_id as u16),

@@ -109,7 +109,8 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let (private_data, work) = (mem::take(&mut self.private_data), mem::take(&mut self.work));
+        let private_data = mem::take(&mut self.private_data);
+        let work = mem::take(&mut self.work);
         self.mailbox.send(Command::Close { number: self.number, private_data, work });
     }
 }
@@ -129,7 +130,8 @@ pub(super) async fn listen(address: SocketAddr, memory: Arc<BufferMemory>) -> Re
         match open(address, &memory) {
             Ok((channel, listener)) => {
                 sender.send(Ok(Ok(())));
-                let (listener, connections) = (Some(listener), BTreeMap::new());
+                let listener = Some(listener);
+                let connections = BTreeMap::new();
                 Manager { address, channel, listener, connections, mailbox, backlog: weak, accepted: 0 }
                     .run();
             }
@@ -274,7 +276,8 @@ impl Manager {
         let backlog = self.backlog.upgrade().filter(|backlog| backlog.requests.len() < BACKLOG);
         let (Some(backlog), Some(listener), number) = (backlog, &self.listener, id.number()) else { return };
         let Some(connection) = Connection::new(id, &listener.domain) else { return };
-        let (mailbox, status) = (Arc::clone(&self.mailbox), Arc::<Status>::default());
+        let mailbox = Arc::clone(&self.mailbox);
+        let status = Arc::<Status>::default();
         self.connections.insert(number, (connection, Arc::clone(&status)));
         let handle =
             Box::new(Ticket { mailbox, number, status, private_data: Vec::new(), work: VecDeque::new() });

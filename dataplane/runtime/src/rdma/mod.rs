@@ -45,7 +45,8 @@ impl Rdma for ReactorEnv {
     }
 
     fn accept_rdma(&self, request: ConnectRequest, setup: Setup) -> Pending<Box<dyn QueuePair>> {
-        let (reactor, ticket) = (Rc::clone(self.reactor()), ticket_of(request));
+        let reactor = Rc::clone(self.reactor());
+        let ticket = ticket_of(request);
         Box::pin(async move {
             let handles = ticket.accept(setup).await.unwrap_or(Err(NetError::Reset))?;
             // SAFETY: the handles are the reply for this ticket.

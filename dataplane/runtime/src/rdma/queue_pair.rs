@@ -110,7 +110,8 @@ impl DeviceQueuePair {
             fetched: RefCell::default(),
             is_listed: Cell::new(false),
         });
-        let (receives, sends) = (Batch::default(), Batch::default());
+        let receives = Batch::default();
+        let sends = Batch::default();
         Ok(Self { reactor, readiness, token, completions, send_queue, receives, sends, lengths, ticket })
     }
 

@@ -58,7 +58,8 @@ pub(super) struct Layout {
 impl Layout {
     /// Returns the layout for `setup`, without an address and a key.
     pub fn new(setup: &Setup) -> Self {
-        let (send_depth, receives) = (setup.send_depth.into(), setup.receives.into());
+        let send_depth = setup.send_depth.into();
+        let receives = setup.receives.into();
         Self { address: 0, key: 0, send_depth, receives, receive_bytes: setup.receive_bytes }
     }
 
@@ -180,7 +181,8 @@ impl SendQueue {
     /// Records that the oldest request, which has `id`, has completed. Returns `None` if its work has more pieces.
     pub fn completed(&mut self, id: u64) -> Option<Completion> {
         if id == PIECE {
-            let (offset, piece_bytes) = (self.bounced_bytes, mem::take(&mut self.piece_bytes));
+            let offset = self.bounced_bytes;
+            let piece_bytes = mem::take(&mut self.piece_bytes);
             let bytes = match self.work.front_mut() {
                 Some(Work::Read(buf, _)) => {
                     // SAFETY: the only request that uses the bounce buffer has completed.

@@ -64,7 +64,8 @@ struct Memory(SlabRange);
 
 impl Memory {
     fn map(bytes: usize) -> io::Result<Self> {
-        let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         // SAFETY: a fresh anonymous mapping touches no memory that exists.
         let start = unsafe { libc::mmap(ptr::null_mut(), bytes, access, flags, -1, 0) };
         if start == libc::MAP_FAILED {
@@ -116,7 +117,8 @@ impl Channel {
 
     /// Returns an ID that is bound to `address`.
     pub fn bind(self: &Rc<Self>, address: SocketAddr) -> io::Result<Id> {
-        let (library, mut pointer) = (self.library, ptr::null_mut());
+        let library = self.library;
+        let mut pointer = ptr::null_mut();
         // SAFETY: the channel is valid, and outlives the new ID.
         let raw = unsafe {
             check((library.rdma_create_id)(
@@ -135,12 +137,14 @@ impl Channel {
 
     /// Returns the next event, or fails with [`io::ErrorKind::WouldBlock`].
     pub fn next_event(self: &Rc<Self>) -> io::Result<Event> {
-        let (library, mut event) = (self.library, ptr::null_mut());
+        let library = self.library;
+        let mut event = ptr::null_mut();
         // SAFETY: the channel is valid. The event and its private data are valid until it is acknowledged, which
         // happens before its ID can be destroyed. The ID of a request is new.
         unsafe {
             check((library.rdma_get_cm_event)(self.pointer, &raw mut event))?;
-            let (id, parameters) = ((*event).id, (*event).parameters);
+            let id = (*event).id;
+            let parameters = (*event).parameters;
             let result = match (*event).kind {
                 abi::EVENT_CONNECT_REQUEST => {
                     Owned::new(id, library.rdma_destroy_id).map(|raw| Event::Request {
@@ -224,7 +228,8 @@ impl Id {
 
     /// Rejects a request. It has no effect if the peer has given up.
     pub fn reject(&self, private_data: &[u8]) {
-        let (data, bytes) = (private_data.as_ptr(), private_data.len() as u8);
+        let data = private_data.as_ptr();
+        let bytes = private_data.len() as u8;
         // SAFETY: the ID is valid, and the data has at least this length.
         unsafe { (self.channel.library.rdma_reject)(self.raw.pointer, data, bytes) };
     }
@@ -263,14 +268,16 @@ impl Domain {
     /// # Safety
     /// `id` must have a device, and some ID on that device must exist for as long as the domain does.
     pub unsafe fn new(id: &Id, memory: &BufferMemory) -> io::Result<Self> {
-        let (library, context) = (id.channel.library, id.context());
+        let library = id.channel.library;
+        let context = id.context();
         let mut attributes = abi::DeviceAttributes::default();
         // SAFETY: the caller keeps the context valid.
         let pd = unsafe {
             succeeded((library.ibv_query_device)(context, &raw mut attributes))?;
             Owned::new((library.ibv_alloc_pd)(context), library.ibv_dealloc_pd)?
         };
-        let (zeroes, mut regions) = (Memory::map(MAX_BYTES)?, Vec::new());
+        let zeroes = Memory::map(MAX_BYTES)?;
+        let mut regions = Vec::new();
         let mut key_of = |range: SlabRange| -> io::Result<u32> {
             // SAFETY: `regions` is dropped before `pd`, both here and in the domain.
             let (region, key) = unsafe { register(library, pd.pointer, range) }?;
@@ -329,11 +336,13 @@ impl Batch {
     /// # Safety
     /// As for [`Handles::post`].
     unsafe fn post(&mut self, qp: *mut abi::Qp, post: abi::Post) -> io::Result<()> {
-        let (count, mut refused) = (self.requests.len(), ptr::null_mut());
+        let count = self.requests.len();
+        let mut refused = ptr::null_mut();
         if count == 0 {
             return Ok(());
         }
-        let (requests, segments) = (self.requests.as_mut_ptr(), self.segments.as_mut_ptr());
+        let requests = self.requests.as_mut_ptr();
+        let segments = self.segments.as_mut_ptr();
         // SAFETY: both vectors have `count` entries, and the verb does not keep pointers to them.
         let result = unsafe {
             for at in 0..count {
@@ -389,7 +398,8 @@ impl Handles {
     /// # Safety
     /// The handles must be valid.
     pub unsafe fn take_signals(&self) -> io::Result<()> {
-        let (mut cq, mut user_data) = (ptr::null_mut(), ptr::null_mut());
+        let mut cq = ptr::null_mut();
+        let mut user_data = ptr::null_mut();
         // SAFETY: guaranteed by the caller. Each event is acknowledged, so the queue can be destroyed at any time.
         unsafe {
             while (self.library.ibv_get_cq_event)(self.channel, &raw mut cq, &raw mut user_data) == 0 {
@@ -461,8 +471,10 @@ impl Connection {
     /// Creates the queue pair, and posts all receive buffers. `sequence` spreads interrupts over the device's vectors.
     pub fn prepare(&mut self, setup: &Setup, sequence: u16) -> io::Result<Handles> {
         assert!(self.resources.is_none(), "a request is accepted only once");
-        let (library, id) = (self.id.channel.library, self.id.raw.pointer);
-        let (context, pd) = (self.domain.context, self.domain.pd.pointer);
+        let library = self.id.channel.library;
+        let id = self.id.raw.pointer;
+        let context = self.domain.context;
+        let pd = self.domain.pd.pointer;
         let layout = Layout::new(setup);
         let memory = Memory::map(layout.total_bytes())?;
         let entries = c_int::from(setup.receives) + c_int::from(setup.send_depth);
@@ -535,7 +547,8 @@ impl Drop for Connection {
         if self.resources.is_none() {
             return;
         }
-        let (library, id) = (self.id.channel.library, self.id.raw.pointer);
+        let library = self.id.channel.library;
+        let id = self.id.raw.pointer;
         // SAFETY: the ID has a queue pair, which no reactor uses any more. `rdma_destroy_qp` would hide the result.
         let result = unsafe {
             (library.rdma_disconnect)(id);

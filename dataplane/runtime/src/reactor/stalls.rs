@@ -52,7 +52,8 @@ impl StallDetector {
 
     #[cold]
     fn record(&self, stats: &ReactorStats, type_name: &str, elapsed_ns: u64) {
-        let (now_ns, cpu_ns) = (self.ended_ns.get(), sys::thread_cpu_ns());
+        let now_ns = self.ended_ns.get();
+        let cpu_ns = sys::thread_cpu_ns();
         let step_ns = cpu_ns.saturating_sub(self.sample_ns.replace((now_ns, cpu_ns)).1).min(elapsed_ns);
         let excess_ns = step_ns.saturating_sub(stats.step_ns_max.get());
         stats.step_ns_max.add(excess_ns);
@@ -85,7 +86,8 @@ fn task_name(type_name: &str) -> String {
 
 /// Returns the Rust path with which `text` begins, without its generic arguments.
 fn leading_path(text: &str) -> String {
-    let (mut path, mut depth) = (String::new(), 0);
+    let mut path = String::new();
+    let mut depth = 0;
     // The arrow of a function type closes no bracket.
     for character in text.replace("->", "").chars() {
         match character {

@@ -47,7 +47,8 @@ impl Epoll {
     /// This calls `epoll_pwait2` through libc, because rustix either rounds the timeout up to milliseconds
     /// or, with its `linux_5_11` feature, has no fallback for older kernels.
     pub(crate) fn wait(&self, events: &mut [Event], timeout_ns: Option<u64>) -> io::Result<usize> {
-        let (buffer, capacity) = (events.as_mut_ptr().cast(), events.len() as libc::c_int);
+        let buffer = events.as_mut_ptr().cast();
+        let capacity = events.len() as libc::c_int;
         let timeout = timeout_ns.map(|ns| libc::timespec {
             tv_sec: (ns / 1_000_000_000).min(i32::MAX as u64) as libc::time_t,
             tv_nsec: (ns % 1_000_000_000) as libc::c_long,

@@ -125,7 +125,8 @@ pub(crate) fn prefer_node(memory: &[Page], node: u32) -> io::Result<()> {
     let mut nodes: [libc::c_ulong; 16] = [0; 16];
     let word = nodes.get_mut(node as usize / WORD_BITS).ok_or(io::ErrorKind::InvalidInput)?;
     *word = 1 << (node as usize % WORD_BITS);
-    let (start, bytes) = (memory.as_ptr(), size_of_val(memory));
+    let start = memory.as_ptr();
+    let bytes = size_of_val(memory);
     // The kernel reads one bit less than `maxnode`.
     let bits = nodes.len() * WORD_BITS + 1;
     // SAFETY: a policy changes no contents, the memory is ours, and `nodes` is valid for reads of `bits - 1`

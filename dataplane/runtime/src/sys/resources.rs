@@ -55,7 +55,8 @@ impl Resources {
 
     /// Reads the limits from `/proc` and the cgroup file systems below `root`.
     fn read(root: &Path, rlimit: impl Fn(Resource) -> Option<u64>) -> Self {
-        let (meminfo, status) = (text(root, "proc/meminfo"), text(root, "proc/self/status"));
+        let meminfo = text(root, "proc/meminfo");
+        let status = text(root, "proc/self/status");
         let kib = |text: &str, key: &str| Some(field(text, key)?.parse::<u64>().ok()? << 10);
         let pages = |key| field(&meminfo, key).and_then(|count| count.parse::<u64>().ok()).unwrap_or(0);
         let lowest = |controller, limit: &dyn Fn(&Path) -> Option<u64>| {
@@ -147,7 +148,8 @@ fn cgroups(root: &Path, controller: &str) -> Vec<PathBuf> {
     let of_mount = |line: &str| {
         let (mount, file_system) = line.split_once(" - ")?;
         let mut mount = mount.split(' ').skip(3);
-        let (mounted, mount_point) = (mount.next()?, mount.next()?);
+        let mounted = mount.next()?;
+        let mount_point = mount.next()?;
         let is_v2 = match file_system.split(' ').collect::<Vec<_>>()[..] {
             ["cgroup2", ..] => true,
             ["cgroup", _, options] if has_controller(options) => false,

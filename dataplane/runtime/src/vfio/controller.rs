@@ -308,7 +308,8 @@ impl Controller {
         let mut driver = Driver::new(Config { interrupts: true, ..Config::new(layout) });
         let ready = wait_until_ready(&mut driver, &mut platform);
         let read_queues = ready.and_then(|()| read_queues(&mut driver, &platform, layout));
-        let (info, volatile_cache) = (driver.info().cloned(), driver.volatile_cache());
+        let info = driver.info().cloned();
+        let volatile_cache = driver.volatile_cache();
         let namespaces = Namespaces::from_driver(&driver);
         // Create the core first, so that an error below shuts the controller down.
         let core = Core::new(Role::Driver(Box::new(driver)), platform);

@@ -172,7 +172,8 @@ pub(super) fn reset(device: &File) -> io::Result<()> {
 ///
 /// The memory must stay mapped until [`unmap`]. All memory passed here lives as long as the process.
 pub(super) fn map(container: &File, address: usize, iova: u64, bytes: usize) -> io::Result<()> {
-    let (size, address) = (bytes as u64, address as u64);
+    let size = bytes as u64;
+    let address = address as u64;
     let map = DmaMap { argsz: size_of::<DmaMap>() as u32, flags: 3, address, iova, size };
     // SAFETY: `map` is valid for the size that it names; the kernel pins the pages or fails.
     check(unsafe { libc::ioctl(container.as_raw_fd(), MAP_DMA, &raw const map) }).map(drop)

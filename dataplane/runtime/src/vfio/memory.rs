@@ -184,7 +184,8 @@ impl DmaMappings {
     pub(super) fn runs(&self, address: usize, len: usize, runs: &mut Vec<DmaRun>) -> Option<()> {
         runs.clear();
         let span = &self.spans[self.find(address, len)?];
-        let (mut at, mut left) = (address - span.range.address, len);
+        let mut at = address - span.range.address;
+        let mut left = len;
         while left > 0 {
             let within = at % span.page_bytes;
             let run_len = left.min(span.page_bytes - within);

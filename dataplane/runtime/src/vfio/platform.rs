@@ -121,7 +121,8 @@ impl VfioPlatform {
             events,
             release_request,
         };
-        let (range, huge) = (platform.control.range(), platform.control.is_huge());
+        let range = platform.control.range();
+        let huge = platform.control.is_huge();
         platform.map_for_dma(range, huge)?;
         platform.set_command(MEMORY_SPACE | BUS_MASTER, 0).map_err(VfioError::io("enable bus mastering"))?;
         platform.set_interrupts().map_err(VfioError::io("set up MSI-X interrupts"))?;
@@ -252,7 +253,8 @@ impl VfioPlatform {
 
     /// Pins this thread's interrupt to its core, if the kernel allows it.
     pub(crate) fn pin_interrupt(&self) {
-        let (pci, vector) = (self.address, self.vector);
+        let pci = self.address;
+        let vector = self.vector;
         match affinity::follow_thread(pci, vector) {
             Ok(cores) => tracing::debug!(%pci, vector, cores, "pinned an interrupt to its reactor's core"),
             Err(error) => {

@@ -32,7 +32,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             let allocated_blocks = bytes.div_ceil(u64::from(info.block_size.bytes())).min(info.blocks);
             return Ok(Outcome::Usage { allocated_blocks });
         }
-        let (mut next, mut allocated_blocks) = (0, info.blocks);
+        let mut next = 0;
+        let mut allocated_blocks = info.blocks;
         for _ in 0..USAGE_QUERIES_MAX {
             let rest = BlockRange::new(Lba(next), info.blocks - next).filter(|rest| rest.blocks() > 0);
             let Some(rest) = rest else { break };

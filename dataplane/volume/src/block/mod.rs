@@ -191,7 +191,8 @@ impl<E: Env, D: Disk, S: ReservationStore> BlockVolume<E, D, S> {
             return Err(OpenError::DiskBlock { block_bytes: disk_block });
         }
         if info.blocks == 0 {
-            let (size_bytes, block_bytes) = (disk.info().size_bytes, info.block_size.bytes());
+            let size_bytes = disk.info().size_bytes;
+            let block_bytes = info.block_size.bytes();
             return Err(OpenError::TooSmall { size_bytes, block_bytes });
         }
         let inner = Inner {
@@ -543,7 +544,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     /// Returns true if no write holds or awaits `range`. A read that ends before its task yields needs no more of a lock.
     fn is_readable_now(&self, range: BlockRange) -> bool {
         let range = self.widen(range);
-        let (first, end) = (range.first().0, range.end().0);
+        let first = range.first().0;
+        let end = range.end().0;
         self.locks.is_available(LockRange { volume: 0, first, end, mode: LockMode::Shared })
     }
 

@@ -186,7 +186,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         from: BlockRange,
         to: BlockRange,
     ) -> Result<(LockGuard<'_, HostId>, Option<LockGuard<'_, HostId>>), VolumeError> {
-        let (wide_from, wide_to) = (self.widen(from), self.widen(to));
+        let wide_from = self.widen(from);
+        let wide_to = self.widen(to);
         let (write, read) = if wide_from.overlaps(wide_to) {
             // The ranges share a disk block: two separate locks would self-deadlock.
             let first = wide_from.first().min(wide_to.first());
@@ -219,7 +220,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 copied => return copied.map_err(|error| VolumeError::from_write(&error)),
             }
         }
-        let (wanted, wide) = (self.bytes(from), self.bytes(self.widen(from)));
+        let wanted = self.bytes(from);
+        let wide = self.bytes(self.widen(from));
         let buf = self.scratch.alloc(wide.len as usize).await;
         let buf = self.read_disk(wide.start, buf).await?;
         if self.is_aligned(from) && self.is_aligned(to) {

@@ -350,7 +350,8 @@ impl State {
         let waiter = &mut self.waiters[ticket as usize];
         queue.deficit = queue.deficit.saturating_sub(waiter.cost);
         waiter.is_admitted = true;
-        let (waker, cost) = (waiter.waker.take(), waiter.cost);
+        let waker = waiter.waker.take();
+        let cost = waiter.cost;
         if queue.tickets.is_empty() {
             self.ring.retain(|&of| of != number);
         }

@@ -120,7 +120,8 @@ impl WaitQueues {
 
     /// Returns the index of the queue in which the operation must wait, or `None` if it need not wait.
     fn queue_of(&mut self, origin: Origin, cost: Cost, now: Instant) -> Option<usize> {
-        let (volume, initiator) = (origin.volume, origin.issuer.initiator);
+        let volume = origin.volume;
+        let initiator = origin.issuer.initiator;
         let found = self
             .queues
             .iter()

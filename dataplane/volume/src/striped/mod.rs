@@ -53,7 +53,8 @@ pub fn info_of(id: VolumeId, stripe_blocks: u64, parts: &[VolumeInfo]) -> Volume
 /// Returns the properties of part `index` of the volume `whole`.
 #[must_use]
 pub fn part_info(whole: VolumeInfo, stripes: Stripes, index: usize) -> VolumeInfo {
-    let (id, blocks) = (part_id(whole.id, index), stripes.len_in_part(index, whole.blocks));
+    let id = part_id(whole.id, index);
+    let blocks = stripes.len_in_part(index, whole.blocks);
     VolumeInfo { id, blocks, atomic_boundary_blocks: 0, ..whole }
 }
 

@@ -82,7 +82,8 @@ impl<E, V: Start> Split<E, V> {
             O::Read { range } => return self.read(range).await,
             O::Write { range, data, durability } => {
                 let write = |piece: &Piece| {
-                    let (range, data) = (piece.range, self.piece_data(&data, piece));
+                    let range = piece.range;
+                    let data = self.piece_data(&data, piece);
                     O::Write { range, data, durability }
                 };
                 self.each_piece(range, write).await?;
@@ -128,7 +129,9 @@ impl<E, V: Start> Split<E, V> {
     }
 
     fn pieces(&self, range: BlockRange) -> impl Iterator<Item = Piece> {
-        let (stripes, first, end) = (self.volume.stripes, range.first().0, range.end().0);
+        let stripes = self.volume.stripes;
+        let first = range.first().0;
+        let end = range.end().0;
         let mut at = first;
         std::iter::from_fn(move || {
             let blocks = (stripes.stripe_len() - at % stripes.stripe_len()).min(end.checked_sub(at)?);
@@ -229,7 +232,8 @@ impl<E, V: Start> Split<E, V> {
             if let Some(previous) = ballots[..at].last() {
                 previous.vote().await;
             }
-            let (expected, data) = (self.piece_data(expected, &piece), self.piece_data(data, &piece));
+            let expected = self.piece_data(expected, &piece);
+            let data = self.piece_data(data, &piece);
             let operation =
                 Operation::CompareAndWritePart { range: piece.range, expected, data, durability, vote };
             (piece.before, self.step(piece.part, operation).await)
@@ -270,12 +274,14 @@ impl<E, V: Start> Split<E, V> {
                 }
                 let range = |first| BlockRange::new(Lba(first), blocks).expect("both ranges were validated");
                 if part == other {
-                    let (sources, to) = (Box::new([range(first)]), Lba(part_offset));
+                    let sources = Box::new([range(first)]);
+                    let to = Lba(part_offset);
                     let copy = Operation::Copy { sources, to, durability };
                     self.step(part, copy).await?;
                 } else {
                     // The writes that are ordered after this copy may hold all buffers for hosts.
-                    let (reader, read) = (self.issuer.forwarded(), Operation::Read { range: range(first) });
+                    let reader = self.issuer.forwarded();
+                    let read = Operation::Read { range: range(first) };
                     let Outcome::Data(data) = self.step_as(reader, part, read).await? else {
                         return Err(VolumeError::ReadFault);
                     };

@@ -63,7 +63,8 @@ impl Cluster {
     #[must_use]
     pub fn learning_addresses(self) -> Self {
         let learned = Arc::new(Mutex::new(None::<Client>));
-        let (given, shared) = (self.client.clone(), Arc::downgrade(&learned));
+        let given = self.client.clone();
+        let shared = Arc::downgrade(&learned);
         thread::spawn(move || {
             while let Some(learned) = shared.upgrade() {
                 // The list starts from the given addresses each time, so that removed nodes drop out of it.

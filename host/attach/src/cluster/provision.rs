@@ -156,7 +156,8 @@ impl Creation<'_> {
     }
 
     fn run(&self, prepare: Option<Prepare<'_>>) -> Result<VolumeView> {
-        let (client, incomplete) = (self.client, incomplete_name(self.name));
+        let client = self.client;
+        let incomplete = incomplete_name(self.name);
         let group =
             VolumeName::parse(self.name).map_err(|error| self.error(ErrorKind::Invalid, error))?.group();
         self.options.size_bytes.map_or(Ok(()), |size_bytes| check_size(self.name, size_bytes))?;
@@ -298,7 +299,8 @@ impl Creation<'_> {
             ..
         } = options;
         labels.remove(BACKUP_LABEL);
-        let (name, preferred_node) = (name.to_owned(), self.preferred_node.map(str::to_owned));
+        let name = name.to_owned();
+        let preferred_node = self.preferred_node.map(str::to_owned);
         let created = match snapshot {
             Some(from) => self.client.create_clone(&CloneVolumeRequest {
                 read_only: false,

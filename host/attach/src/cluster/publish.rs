@@ -136,7 +136,8 @@ impl Cluster {
     /// Fences a machine off a volume or a share, also under the IDs that it had with other seeds. Kubernetes detaches the volumes
     /// of a reinstalled machine with its new ID.
     pub fn unpublish_machine(&self, volume_id: Uuid, node: &NodeId) -> Result<()> {
-        let (key, tag) = (node.host().key(), node.machine_tag());
+        let key = node.host().key();
+        let tag = node.machine_tag();
         self.deny_members(volume_id, |member| member.contains(&tag))?;
         self.unpublish_where(volume_id, |user| {
             user.is_host(key) || user.target.hosts.iter().any(|host| host.contains(&tag))
@@ -245,7 +246,8 @@ impl User {
 
     /// Returns true if it may be fenced off after it has been seen without a connection for the time `idle`.
     fn may_be_fenced(&self, volume: &VolumeView, takeover: Takeover, idle: Duration) -> Result<bool> {
-        let (delay, unreported) = (self.takeover_delay(volume, takeover)?, &self.target.unreported_nodes);
+        let delay = self.takeover_delay(volume, takeover)?;
+        let unreported = &self.target.unreported_nodes;
         let is_unknown = takeover != Takeover::Force && self.is_admitted() && !unreported.is_empty();
         if is_unknown && idle.saturating_sub(delay) > REPORT_WAIT_MAX {
             let cause =

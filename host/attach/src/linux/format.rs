@@ -53,7 +53,8 @@ pub fn ensure(
     file.sync_all().and_then(|()| file.read_exact_at(&mut first, 0)).map_err(unreadable)?;
     let size = file.seek(io::SeekFrom::End(0)).map_err(unreadable)?;
     let is_zero = |range| is_zero(&file, range).map_err(unreadable);
-    let (head, was_interrupted) = (size.min(CHUNK_BYTES as u64), first[..] == marker_block());
+    let head = size.min(CHUNK_BYTES as u64);
+    let was_interrupted = first[..] == marker_block();
     let is_blank = was_interrupted || is_zero(0..head)? && (is_unwritten()? || is_zero(head..size)?);
     if !is_blank {
         return accept_contents(device, None, wanted);
@@ -95,7 +96,8 @@ fn sparse_file(size: u64) -> io::Result<File> {
 
 /// Reads `range`, and yields the chunks that are not all zeros, with their offsets.
 fn data_chunks(file: &File, range: Range<u64>) -> impl Iterator<Item = io::Result<(u64, Vec<u8>)>> {
-    let (end, zeros) = (range.end, vec![0; CHUNK_BYTES]);
+    let end = range.end;
+    let zeros = vec![0; CHUNK_BYTES];
     range.step_by(CHUNK_BYTES).filter_map(move |offset| {
         let mut chunk = vec![0; (end - offset).min(CHUNK_BYTES as u64) as usize];
         let read = file.read_exact_at(&mut chunk, offset);

@@ -95,9 +95,10 @@ impl LinuxHost {
         present: &[Session],
     ) -> Result<()> {
         let paths = present.iter().filter_map(|it| Some((it.address?, it.is_live))).collect();
-        let (mut choice, addresses) =
-            (PathChoice::new(gateways, self.gateways_max, paths), gateways.concat());
-        let (mut has_path, mut failures) = (!present.is_empty(), Vec::new());
+        let mut choice = PathChoice::new(gateways, self.gateways_max, paths);
+        let addresses = gateways.concat();
+        let mut has_path = !present.is_empty();
+        let mut failures = Vec::new();
         for (address, probed) in probe(addresses.iter().copied().filter(|address| choice.wants(*address))) {
             if has_path && !initiator.has_multipath() {
                 break;

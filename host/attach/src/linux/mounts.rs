@@ -31,7 +31,8 @@ impl Entry {
     pub fn at(target: &Path) -> Result<Option<Self>> {
         // The root of a file system that has shut down cannot be examined, and that of a share without a server would block.
         let through_parent = || Some(target.parent()?.canonicalize().ok()?.join(target.file_name()?));
-        let (mut all, path) = (Self::all()?, through_parent().unwrap_or_else(|| target.to_owned()));
+        let mut all = Self::all()?;
+        let path = through_parent().unwrap_or_else(|| target.to_owned());
         let find = |path: &Path| all.iter().rposition(|entry| entry.target == path);
         let index = find(&path).or_else(|| find(&target.canonicalize().ok()?));
         Ok(index.map(|index| all.swap_remove(index)))
@@ -45,7 +46,8 @@ impl Entry {
             return None;
         };
         let mut superblock = superblock.split(' ');
-        let (file_system, source) = (superblock.next()?, superblock.next().unwrap_or_default());
+        let file_system = superblock.next()?;
+        let source = superblock.next().unwrap_or_default();
         let export =
             source.split_once(":/").filter(|(server, _)| file_system == "nfs4" && server.starts_with("127."));
         Some(Self {

@@ -74,7 +74,8 @@ pub fn mount(
     options: &str,
 ) -> Result<()> {
     let script = r#"hostname "$0" && exec mount -i -t nfs4 -o "$1" -- "$2" "$3""#;
-    let (name, source) = (format!("ashlar-{}", host.uuid().simple()), format!("{}:/{volume_id}", proxy.ip()));
+    let name = format!("ashlar-{}", host.uuid().simple());
+    let source = format!("{}:/{volume_id}", proxy.ip());
     run(command("unshare").args(["--uts", "sh", "-c", script, &name, options, &source]).arg(target))
 }
 
@@ -92,7 +93,8 @@ pub fn abort(entry: &Entry) -> Result<()> {
 
 /// Returns true if the kernel has a client of `proxy`, which it keeps while any mount namespace has that share.
 pub fn is_in_use(proxy: SocketAddrV4) -> Result<bool> {
-    let (path, name) = (Path::new("/proc/net/nfsfs/servers"), proxy.ip().to_string());
+    let path = Path::new("/proc/net/nfsfs/servers");
+    let name = proxy.ip().to_string();
     match fs::read_to_string(path) {
         Ok(table) => Ok(table.lines().any(|line| line.split_whitespace().last() == Some(&name))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),

@@ -93,7 +93,8 @@ pub fn install_keys(host: &HostId, keys: &HostKeys, target: &str, sessions: &[Se
 impl Initiator for Nvme {
     fn sessions(&self) -> Result<Vec<Session>> {
         let session = |directory: PathBuf| {
-            let (state, address) = (attribute(&directory, "state")?, attribute(&directory, "address")?);
+            let state = attribute(&directory, "state")?;
+            let address = attribute(&directory, "address")?;
             let field = |key| address.split(',').find_map(|pair| pair.strip_prefix(key));
             Some(Session {
                 target: attribute(&directory, "subsysnqn")?,
@@ -123,7 +124,10 @@ impl Initiator for Nvme {
     }
 
     fn log_in(&self, host: &HostId, keys: &HostKeys, target: &str, address: SocketAddr) -> Result<()> {
-        let (ip, port, nqn, id) = (address.ip(), address.port(), host.nqn(), host.uuid());
+        let ip = address.ip();
+        let port = address.port();
+        let nqn = host.nqn();
+        let id = host.uuid();
         let fabric = self.fabric();
         let mut line = format!(
             "transport={fabric},{OPTIONS},nqn={target},traddr={ip},trsvcid={port},hostnqn={nqn},hostid={id}"

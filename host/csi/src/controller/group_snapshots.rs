@@ -131,7 +131,8 @@ impl Controller {
         let id = required("group_snapshot_id", &request.group_snapshot_id)?;
         if is_group_snapshot(id) {
             let _guard = lock(&self.locks, format!("snapshot {id}"))?;
-            let (members, listed) = (self.members(id)?, listed_volumes(&request)?);
+            let members = self.members(id)?;
+            let listed = listed_volumes(&request)?;
             if let Some(member) = members.first() {
                 if !listed.is_empty() {
                     describe(id, &members, &listed).ok_or_else(|| mismatch(id))?;

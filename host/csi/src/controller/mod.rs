@@ -103,8 +103,10 @@ impl Controller {
         let capability = Capability::parse(request.volume_capability.as_ref(), &options)?;
         let id = existing_volume_id(&request.volume_id)?;
         let _guard = lock(&self.locks, id)?;
-        let (volume, node) = (self.live_volume(id)?, node.parse::<NodeId>()?);
-        let (host, publish_context) = (node.host(), self.enroll(&node)?);
+        let volume = self.live_volume(id)?;
+        let node = node.parse::<NodeId>()?;
+        let host = node.host();
+        let publish_context = self.enroll(&node)?;
         // The orchestrator decides when a node is dead, and then unpublishes its volumes.
         match capability.is_share() {
             true => self.cluster.allow_member(&volume.name, &host, node.member_key())?,

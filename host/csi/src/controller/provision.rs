@@ -51,8 +51,8 @@ impl<'a> NewVolume<'a> {
             request.volume_content_source.as_ref().map(|it| parse_source(it, &own_name)).transpose()?;
         let preferred_node = topology::place(segments, request.accessibility_requirements.as_ref())?;
         // A content source overrides the template of a storage class.
-        let (snapshot, shared) =
-            (options.snapshot.filter(|_| source.is_none()), capabilities.iter().any(Capability::is_share));
+        let snapshot = options.snapshot.filter(|_| source.is_none());
+        let shared = capabilities.iter().any(Capability::is_share);
         let options = VolumeOptions { snapshot, shared, ..options };
         let is_blank = source.is_none() && options.snapshot.is_none();
         if is_blank && capabilities.iter().all(|it| it.access == Access::ReadOnly) {
@@ -108,7 +108,8 @@ impl Controller {
         };
         tracing::info!(volume = %volume.id, name = volume.name, "volume created");
         let is_share = new.options.shared;
-        let (mut volume_context, content_source) = (request.parameters, request.volume_content_source);
+        let mut volume_context = request.parameters;
+        let content_source = request.volume_content_source;
         volume_context.retain(|key, _| CONTEXT_KEYS.contains(&key.as_str()));
         // A share has the same directories under all access modes, so a single node must use it as a share too.
         volume_context.extend(is_share.then(|| ("shared".to_owned(), "true".to_owned())));

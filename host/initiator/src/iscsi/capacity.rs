@@ -22,7 +22,8 @@ impl Capacity {
         else {
             return protocol(format!("a capacity of {} bytes", data.len()));
         };
-        let (last, block_bytes) = (u64::from_be_bytes(*last), u32::from_be_bytes(*block));
+        let last = u64::from_be_bytes(*last);
+        let block_bytes = u32::from_be_bytes(*block);
         let Some(blocks) = last.checked_add(1) else { return protocol("a unit of 2^64 blocks") };
         if !block_bytes.is_power_of_two() || !(512..=65_536).contains(&block_bytes) {
             return protocol(format!("blocks of {block_bytes} bytes"));

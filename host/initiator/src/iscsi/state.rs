@@ -275,7 +275,8 @@ impl State {
     /// Checks the StatSN of a PDU that carries a status, and advances ExpStatSN.
     #[inline]
     fn count_status(&mut self, header: &Response) -> Result<()> {
-        let (found, next) = (header.stat_sn.get(), self.numbers.exp_stat_sn);
+        let found = header.stat_sn.get();
+        let next = self.numbers.exp_stat_sn;
         if found != next {
             return protocol(format!("opcode {:#04x} with StatSN {found}, expected {next}", header.opcode));
         }
@@ -286,7 +287,8 @@ impl State {
     /// Updates MaxCmdSN. Ignores a value that is older than the current one or below ExpCmdSN - 1.
     #[inline]
     fn move_window(&mut self, header: &Response) {
-        let (least, most) = (header.exp_cmd_sn.get().wrapping_sub(1), header.max_cmd_sn.get());
+        let least = header.exp_cmd_sn.get().wrapping_sub(1);
+        let most = header.max_cmd_sn.get();
         let ahead = |from: u32, to: u32| to.wrapping_sub(from) <= i32::MAX as u32;
         if ahead(least, most) && ahead(self.numbers.max_cmd_sn, most) {
             self.numbers.max_cmd_sn = most;
@@ -360,7 +362,8 @@ impl Sink for State {
         let Data::In(total) = slot.data else {
             return protocol(format!("Data-In for task {itt:#010x}, which reads nothing"));
         };
-        let (offset, length) = (header.offset.get(), header.data_bytes());
+        let offset = header.offset.get();
+        let length = header.data_bytes();
         let end = u64::from(offset) + u64::from(length);
         if (offset != slot.moved && length > 0) || end > u64::from(total) {
             return protocol(format!(
@@ -454,13 +457,15 @@ impl State {
 
     #[inline]
     fn r2t(&mut self, header: &Response) -> Result<()> {
-        let (itt, ttt) = (header.itt.get(), header.ttt.get());
+        let itt = header.itt.get();
+        let ttt = header.ttt.get();
         let index = self.slot_of(itt, "R2T")?;
         let slot = &mut self.slots[usize::from(index)];
         let Data::Out(total) = slot.data else {
             return protocol(format!("R2T for task {itt:#010x}, which writes nothing"));
         };
-        let (offset, length) = (header.offset.get(), header.length.get());
+        let offset = header.offset.get();
+        let length = header.length.get();
         let end = u64::from(offset) + u64::from(length);
         if length == 0 || offset != slot.moved || end > u64::from(total) {
             return protocol(format!(

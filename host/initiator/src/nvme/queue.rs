@@ -491,7 +491,9 @@ impl Sink for State {
         }
         slot.busy = false;
         self.free.push(index);
-        let (dw0, dw1, sq_head) = (cqe.dw0.get(), cqe.dw1.get(), cqe.sq_head.get());
+        let dw0 = cqe.dw0.get();
+        let dw1 = cqe.dw1.get();
+        let sq_head = cqe.sq_head.get();
         self.done.push(Completion { slot: index, status, dw0, dw1, sq_head });
         Ok(())
     }
@@ -503,7 +505,8 @@ impl Sink for State {
         let Data::ToController(total) = slot.data else {
             return protocol(format!("R2T for command {cid:#06x}, which writes nothing"));
         };
-        let (offset, length) = (r2t.offset.get(), r2t.length.get());
+        let offset = r2t.offset.get();
+        let length = r2t.length.get();
         let end = u64::from(offset) + u64::from(length);
         if length == 0 || offset != slot.moved || end > u64::from(total) {
             return protocol(format!(

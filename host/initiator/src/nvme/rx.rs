@@ -168,7 +168,8 @@ impl Rx {
         if success && !last {
             return protocol("C2HData with SUCCESS but not LAST");
         }
-        let (cid, offset) = (pdu.cccid.get(), pdu.offset.get());
+        let cid = pdu.cccid.get();
+        let offset = pdu.offset.get();
         let slot = sink.data_begins(cid, offset, length, last)?;
         self.incoming = Some(Incoming { cid, slot, success, offset, left: length, crc: crc32c(&[]) });
         Ok(Some(pdo))

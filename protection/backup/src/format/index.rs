@@ -88,7 +88,8 @@ impl Index {
     /// Decodes the index of a region of `region_blocks`. Returns `None` if runs overlap or are out of bounds.
     pub fn decode(mut bytes: &[u8], region_blocks: usize) -> Option<Self> {
         let rest = &mut bytes;
-        let (writer, volume) = (Uuid::from_bytes(take(rest)?), Uuid::from_bytes(take(rest)?));
+        let writer = Uuid::from_bytes(take(rest)?);
+        let volume = Uuid::from_bytes(take(rest)?);
         let mut index = Self { writer, volume, region: u64::from_le_bytes(take(rest)?), packs: Vec::new() };
         let mut used = vec![false; region_blocks];
         while !rest.is_empty() {

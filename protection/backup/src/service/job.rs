@@ -101,7 +101,8 @@ impl Job {
 
     /// Copies the problems of the group's catalog to the control state, for the status and the metrics.
     async fn report_problems(&self) -> Result<()> {
-        let (repository, group) = (self.record.repository.clone(), self.record.task.group().clone());
+        let repository = self.record.repository.clone();
+        let group = self.record.task.group().clone();
         let own = self.control.state().catalog().groups().get(&group).map(|it| it.id);
         let problems = self.open().await?.problems(&group, own).await?;
         let known =
@@ -114,7 +115,8 @@ impl Job {
 
     /// Returns true, and records that, if the group `of` was backed up to `opened`, but nothing is left of it there.
     async fn report_if_vanished(&self, opened: &Repository, of: GroupId) -> Result<bool> {
-        let (repository, group) = (self.record.repository.clone(), self.record.task.group().clone());
+        let repository = self.record.repository.clone();
+        let group = self.record.task.group().clone();
         let was_stored = self.control.state().backups().find_repository(&repository)?.has_stored(of, &group);
         if !was_stored || !opened.lacks(&group).await? {
             return Ok(false);
@@ -162,7 +164,9 @@ impl Job {
 
     async fn attempt(&self) -> Result<Option<String>> {
         self.control.read_barrier().await?;
-        let (control, progress, lease) = (&self.control, &self.progress, self.record.id);
+        let control = &self.control;
+        let progress = &self.progress;
+        let lease = self.record.id;
         match &self.record.task {
             BackupTask::Create { backup, group, full, .. } => {
                 control.state().check_backup_encryption(&self.record.repository, *group)?;
@@ -233,7 +237,8 @@ impl Job {
     /// Deletes what the outcome has made obsolete, and ends the job.
     async fn end(&self, is_done: bool) -> Result<()> {
         self.control.read_barrier().await?;
-        let (state, task) = (self.control.state(), &self.record.task);
+        let state = self.control.state();
+        let task = &self.record.task;
         match task {
             BackupTask::Create { group, snapshot: None, .. } => {
                 self.delete_snapshots(*group, is_done).await?
@@ -296,7 +301,8 @@ impl Job {
 
     /// Applies the retention of the schedules in a job of its own, whose failure does not affect the backup.
     async fn start_pruning(&self, group: &Name, id: GroupId) -> Result<()> {
-        let (state, repository) = (self.control.state(), self.record.repository.clone());
+        let state = self.control.state();
+        let repository = self.record.repository.clone();
         let record = state.backups().find_repository(&repository)?;
         if !record.location.is_append_only()
             && record

@@ -105,7 +105,8 @@ fn due_tasks(state: &State, repository: &BackupRepository, time_ms: u64) -> [Vec
         true => repository.series.keys().filter_map(|id| state.catalog().group_by_id(*id)).collect(),
         false => state.catalog().groups().iter().collect(),
     };
-    let (mut backups, mut verifications) = (Vec::new(), Vec::new());
+    let mut backups = Vec::new();
+    let mut verifications = Vec::new();
     for (name, group) in candidates.into_iter().filter(|(_, group)| group.owner == state.local_node()) {
         let schedules = state.backup_schedules(repository, name);
         let series = repository.series.get(&group.id).cloned().unwrap_or_default();
@@ -138,7 +139,8 @@ async fn start_all(control: &ControlHandle, repository: &Name, tasks: Vec<Backup
         let action =
             Action::Backup(BackupAction::Start { id: Uuid::new_v4(), repository: repository.clone(), task });
         // The preview keeps refusals out of the log. A group that gets no backups is reported as overdue.
-        let (command, mut preview) = (Command { time_ms, action }, (*control.state()).clone());
+        let command = Command { time_ms, action };
+        let mut preview = (*control.state()).clone();
         let is_over = match preview.apply(&command) {
             Ok(_) => control.submit(command.action).await.is_err(),
             Err(error) if error.kind != ApiErrorKind::Limit => false,
@@ -158,7 +160,8 @@ async fn start_all(control: &ControlHandle, repository: &Name, tasks: Vec<Backup
 async fn run_schedules(control: &ControlHandle) {
     loop {
         wait_until_needed(control).await;
-        let (state, time_ms) = (control.state(), now_ms());
+        let state = control.state();
+        let time_ms = now_ms();
         for (repository, record) in state.backups().repositories() {
             for tasks in due_tasks(&state, record, time_ms) {
                 start_all(control, repository, tasks, time_ms).await;

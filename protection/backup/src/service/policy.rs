@@ -49,7 +49,8 @@ impl Blueprint {
                          configure one, or restore with --no-encrypt";
             return Err(Error::Refused(ApiErrorKind::Conflict, cause.into()));
         }
-        let (layout, mut remarks) = (manifest.layout.as_ref(), Vec::new());
+        let layout = manifest.layout.as_ref();
+        let mut remarks = Vec::new();
         if layout.is_none() {
             remarks.push(
                 "the backup does not record its replicas, so the defaults of a new group apply".to_owned(),
@@ -114,7 +115,8 @@ impl Blueprint {
 
     /// Returns the request that creates `volume`, and with the first one its group.
     pub fn volume(&self, volume: &Volume, is_first: bool) -> NewVolume {
-        let (id, name) = (VolumeId(Uuid::new_v4()), volume.name.clone());
+        let id = VolumeId(Uuid::new_v4());
+        let name = volume.name.clone();
         let base = if is_first { self.group.clone() } else { NewVolume::thin(id, name.clone()) };
         NewVolume {
             id,

@@ -90,7 +90,8 @@ impl<'a> SnapshotSource<'a> {
 
     /// Describes the backup of the snapshot, without regions.
     pub fn manifest(&self, job: &BackupJob, backup: &SnapshotName) -> Result<Manifest> {
-        let (state, mut volumes) = (self.control.state(), Vec::new());
+        let state = self.control.state();
+        let mut volumes = Vec::new();
         for (id, size_bytes) in &self.snapshot.volumes {
             let volume = readable_volume(&state, *id)?;
             volumes.push(Volume {
@@ -239,7 +240,8 @@ impl Sink for ImportSink<'_> {
             for volume in &mut manifest.volumes {
                 volume.name = moved(&volume.name, self.group)?;
                 volume.thick = self.options.thick.unwrap_or(volume.thick);
-                let (state, name) = (self.control.state(), volume.name.clone());
+                let state = self.control.state();
+                let name = volume.name.clone();
                 if state.catalog().volume(&name).is_none() {
                     let new = blueprint.volume(volume, !state.catalog().groups().contains_key(self.group));
                     let created =

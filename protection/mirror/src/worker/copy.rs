@@ -75,7 +75,8 @@ impl Worker<'_> {
         cursor: &mut TransferCursor,
     ) -> Result<(), Reason> {
         let mut recorded_ms = self.service.runtime.now_ms();
-        let (mut extents, mut page_end) = (VecDeque::new(), cursor.offset_bytes);
+        let mut extents = VecDeque::new();
+        let mut page_end = cursor.offset_bytes;
         while cursor.offset_bytes < volume.size_bytes {
             let step = if extents.is_empty() {
                 self.changes(incoming, volume, cursor.offset_bytes).await.map(|page| {
@@ -113,7 +114,8 @@ impl Worker<'_> {
         volume: &MirroredVolume,
         offset_bytes: u64,
     ) -> Result<Diff, Reason> {
-        let (point, base) = (incoming.name.clone(), incoming.base.clone().filter(|_| volume.is_incremental));
+        let point = incoming.name.clone();
+        let base = incoming.base.clone().filter(|_| volume.is_incremental);
         let request = Request::Changes { id: self.own.id, point, base, volume: volume.key, offset_bytes };
         let _permit = self.service.windows.acquire().await;
         match self.service.remotes.call(&self.own.remote, request).await? {
@@ -171,7 +173,8 @@ impl Worker<'_> {
         zeros: Vec<ExtentView>,
     ) -> Result<(), Reason> {
         // No import has session 0.
-        let (group, session) = (self.group_id()?, self.session.unwrap_or(0));
+        let group = self.group_id()?;
+        let session = self.session.unwrap_or(0);
         self.service.control.write_import(group, session, volume, extents, data, zeros).await
     }
 }

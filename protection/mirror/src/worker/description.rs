@@ -45,8 +45,8 @@ impl Worker<'_> {
     async fn store_description(&self, description: GroupDescription) -> Result<(), Reason> {
         let state = self.service.control.state();
         let record = state.mirrors().exports_of(self.group);
-        let (stored, failure) =
-            (record.and_then(|it| it.copy.as_ref()), record.and_then(|it| it.failure.as_ref()));
+        let stored = record.and_then(|it| it.copy.as_ref());
+        let failure = record.and_then(|it| it.failure.as_ref());
         let is_current = match &description.exports {
             Ok(copy) => {
                 let stored = stored.map(|it| it.revealed(self.service.control.keys())).transpose();

@@ -156,11 +156,14 @@ impl Worker<'_> {
 
     /// Gives each volume of `incoming` its size, and the contents to which its changes apply.
     async fn prepare_volumes(&self, incoming: &IncomingPoint) -> Result<(), Reason> {
-        let (layout, existing) = (&incoming.layout, self.volumes());
+        let layout = &incoming.layout;
+        let existing = self.volumes();
         for wanted in &layout.volumes {
-            let (id, size_bytes) = (self.own.volume_id(wanted.key), wanted.size_bytes);
+            let id = self.own.volume_id(wanted.key);
+            let size_bytes = wanted.size_bytes;
             let Some(volume) = existing.iter().find(|volume| volume.id == id) else {
-                let (state, name) = (self.service.control.state(), wanted.name_in(self.group));
+                let state = self.service.control.state();
+                let name = wanted.name_in(self.group);
                 let name = if state.catalog().volume(&name).is_some() {
                     self.spare_name("incoming", id)
                 } else {

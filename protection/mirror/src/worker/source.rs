@@ -37,7 +37,8 @@ impl Worker<'_> {
             .await?;
         }
         if other.role != MirrorRole::Replica {
-            let (state, base) = (self.service.control.state(), common_point(&self.own, &other));
+            let state = self.service.control.state();
+            let base = common_point(&self.own, &other);
             if !self.own.progress.has_diverged
                 && self.service.has_changed(&state, self.group, base, None).await?
             {
@@ -62,7 +63,8 @@ impl Worker<'_> {
 
     async fn take_point(&mut self) -> Result<(), Reason> {
         self.delete_unused_snapshots().await?;
-        let (name, time_ms) = (point_name(self.service.new_uuid()), self.service.runtime.now_ms());
+        let name = point_name(self.service.new_uuid());
+        let time_ms = self.service.runtime.now_ms();
         let snapshot = self.ensure_snapshot(&name).await?;
         let is_final = self.own.role != MirrorRole::Primary;
         self.record(|progress| {
@@ -111,7 +113,8 @@ impl Worker<'_> {
         let (Some(other), Some(last)) = (other, self.own.progress.points.last().cloned()) else {
             return Ok(());
         };
-        let (state, mut base) = (self.service.control.state(), common_point(&self.own, &other).cloned());
+        let state = self.service.control.state();
+        let mut base = common_point(&self.own, &other).cloned();
         let has_changed =
             match self.service.has_changed(&state, self.group, base.as_ref(), Some(last.snapshot)).await {
                 // A state that was rolled back may list a snapshot that the engine has deleted.

@@ -90,8 +90,12 @@ impl Wait {
         jobs: Vec<(String, BackupJobRequest)>,
         global: &Global,
     ) -> Result<(), CliError> {
-        let (client, repository, total) = (global.client(), repository.resolve(global)?, jobs.len());
-        let (mut jobs, mut pending, mut outcomes) = (jobs.into_iter(), Vec::new(), Vec::new());
+        let client = global.client();
+        let repository = repository.resolve(global)?;
+        let total = jobs.len();
+        let mut jobs = jobs.into_iter();
+        let mut pending = Vec::new();
+        let mut outcomes = Vec::new();
         loop {
             while pending.len() < JOBS_MAX
                 && let Some((group, request)) = jobs.next()

@@ -339,7 +339,9 @@ fn schedule(
     allow_empty: bool,
     global: &Global,
 ) -> Result<(), CliError> {
-    let (client, retention, groups) = (global.client(), new.retention, scope.describe());
+    let client = global.client();
+    let retention = new.retention;
+    let groups = scope.describe();
     let current = client.backup_repositories()?.repositories.into_iter().find(|it| it.name == repository);
     let group = scope.group.as_deref().unwrap_or_default();
     let is_append_only = current.as_ref().is_some_and(|it| it.append_only);
@@ -438,7 +440,8 @@ fn list_table(list: &BackupList) -> String {
 }
 
 fn status_table(list: &RepositoryList) -> String {
-    let (mut rows, mut selectors) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut selectors = Vec::new();
     for repository in &list.repositories {
         rows.extend(repository.groups.iter().map(|it| {
             let own = it.own_schedule.map(describe);

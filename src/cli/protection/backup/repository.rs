@@ -213,7 +213,8 @@ fn read_key(path: &Path) -> Result<SecretKey, CliError> {
     let error = |cause: String| {
         CliError::new(Exit::Usage, format!("cannot read the key in {}: {cause}", path.display()), "")
     };
-    let (mut text, mut key) = (String::new(), [0; 32]);
+    let mut text = String::new();
+    let mut key = [0; 32];
     File::open(path)
         .and_then(|file| file.take(1024).read_to_string(&mut text))
         .map_err(|cause| error(cause.to_string()))?;

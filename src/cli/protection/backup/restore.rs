@@ -173,7 +173,8 @@ pub(super) struct Read {
 impl Read {
     pub fn show(&self, global: &Global) -> Result<(), CliError> {
         output::show(global.output, self, |it| {
-            let (state, size) = (it.state.as_str(), Bytes::new(it.transferred_bytes).rounded());
+            let state = it.state.as_str();
+            let size = Bytes::new(it.transferred_bytes).rounded();
             format!("{}: {state}, {size}{}", it.description, operation::loss_table(it.loss.as_ref()))
         })?;
         operation::ensure_complete(self.loss.as_ref())
@@ -190,7 +191,8 @@ pub(super) fn read_directly(
         Some(image) => format!("restore backup {backup} to {}", image.path.display()),
         None => format!("verify backup {backup}"),
     };
-    let (progress, bar) = (Progress::default(), operation::progress_bar(0));
+    let progress = Progress::default();
+    let bar = operation::progress_bar(0);
     let work = async {
         let repository = Repository::open_without_cluster(location).await?;
         let backup = &repository.resolve(backup, None).await?;

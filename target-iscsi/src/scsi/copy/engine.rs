@@ -48,7 +48,8 @@ enum Method {
 
 /// Selects the method for `copy`.
 fn method<V: Volume>(copy: &Copy<V>) -> Method {
-    let (from, to) = (copy.from.info(), copy.to.info());
+    let from = copy.from.info();
+    let to = copy.to.info();
     if from.id != to.id {
         return if from.block_size == to.block_size { Method::CrossVolume } else { Method::Forward };
     }
@@ -80,7 +81,8 @@ impl<V: Volume> Copy<V> {
     /// # Errors
     /// See [`CopyError`].
     pub async fn run(&self, issuer: Issuer, proceed: impl Fn(u64) -> bool) -> Result<(), CopyError> {
-        let (mut method, bytes) = (method(self), self.bytes());
+        let mut method = method(self);
+        let bytes = self.bytes();
         let mut done = 0;
         while done < bytes {
             let step = if matches!(method, Method::SameVolume | Method::CrossVolume) {
@@ -135,7 +137,8 @@ impl<V: Volume> Copy<V> {
 
     async fn copy_cross_volume(&self, issuer: Issuer, offset: u64, len: u64) -> Result<(), CopyError> {
         let to = self.write_range(offset, len)?.first();
-        let (volume, source) = (self.from.info().id, self.read_range(offset, len));
+        let volume = self.from.info().id;
+        let source = self.read_range(offset, len);
         let copy = Operation::CopyFrom { volume, source, to };
         self.to.execute(issuer, copy).await.map(drop).map_err(CopyError::Destination)
     }

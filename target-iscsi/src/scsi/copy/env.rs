@@ -28,7 +28,9 @@ impl CopyEnv {
     /// Wraps `env`.
     #[must_use]
     pub fn from_env<E: Env>(env: &E) -> Self {
-        let (clock, rng, tasks) = (env.clone(), env.clone(), env.clone());
+        let clock = env.clone();
+        let rng = env.clone();
+        let tasks = env.clone();
         Self::new(move || clock.now(), move || rng.random_u64(), move |task| tasks.spawn(task))
     }
 

@@ -101,7 +101,8 @@ pub fn parse(bytes: &[u8]) -> Result<List, Failure> {
         0b11 => Usage::None,
         _ => Usage::Hold,
     };
-    let (cscds, segments) = (usize::from(u16_at(header, 2)), u32_at(header, 8));
+    let cscds = usize::from(u16_at(header, 2));
+    let segments = u32_at(header, 8);
     if u32_at(header, 12) != 0 {
         // No supported segment type uses inline data.
         return Err(Sense::parameter(12).into());
@@ -145,7 +146,9 @@ fn cscd(bytes: &[u8]) -> Result<Cscd, Failure> {
     if bytes[0] != CSCD_BY_DESIGNATOR {
         return Err(Sense::illegal(Asc::CSCD_TYPE).into());
     }
-    let (device, association, len) = (bytes[1] & 0x1F, bytes[5] >> 4 & 0x03, usize::from(bytes[7]));
+    let device = bytes[1] & 0x1F;
+    let association = bytes[5] >> 4 & 0x03;
+    let len = usize::from(bytes[7]);
     // Only block devices identified by a logical unit designator are supported.
     if device != 0 || association != 0 || len > 20 {
         return Err(Sense::illegal(Asc::PARAMETER_FIELD).into());
@@ -196,7 +199,8 @@ pub(in crate::scsi) mod tests {
 
     /// Builds a parameter list from descriptors.
     pub fn list(id: u8, usage: u8, cscds: &[Vec<u8>], segments: &[Vec<u8>]) -> Vec<u8> {
-        let (cscds, segments) = (cscds.concat(), segments.concat());
+        let cscds = cscds.concat();
+        let segments = segments.concat();
         let mut bytes = vec![id, usage << 3];
         bytes.extend((cscds.len() as u16).to_be_bytes());
         bytes.extend([0; 4]);
@@ -258,7 +262,8 @@ pub(in crate::scsi) mod tests {
             bytes[at] = value;
             asc(&bytes)
         };
-        let (cscd, segment) = (HEADER_BYTES, HEADER_BYTES + CSCD_BYTES);
+        let cscd = HEADER_BYTES;
+        let segment = HEADER_BYTES + CSCD_BYTES;
         for (at, value, want) in [
             (cscd, 0xE0, (0x26, 0x07)),
             (cscd, 0xFF, (0x26, 0x07)),

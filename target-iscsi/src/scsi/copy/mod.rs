@@ -60,7 +60,8 @@ pub(super) fn extended<V: Volume>(
     }
     let bytes = data.gather();
     let list = list::parse(&bytes[..declared_len.min(bytes.len())])?;
-    let (issuer, id) = (command.issuer(), unit.volume.info().id);
+    let issuer = command.issuer();
+    let id = unit.volume.info().id;
     let key = (list.usage != Usage::None).then_some(ListKey {
         session: issuer.session,
         unit: id,
@@ -138,7 +139,8 @@ fn resolve<V: Volume>(
     if to.state.write_protect.load(std::sync::atomic::Ordering::Relaxed) {
         return Err(Sense::new(Key::DataProtect, Asc::SOFTWARE_PROTECTED).into());
     }
-    let (source, target) = (from.volume.info(), to.volume.info());
+    let source = from.volume.info();
+    let target = to.volume.info();
     let counted = if segment.in_destination_blocks { target.block_size } else { source.block_size };
     let bytes = u64::from(segment.blocks) << counted.shift();
     if bytes == 0 {

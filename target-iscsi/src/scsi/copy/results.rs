@@ -25,7 +25,8 @@ pub(in crate::scsi) fn receive<V: Volume>(
 ) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
     let copies = &command.nexus.shared().copies;
-    let (session, id) = (command.issuer().session, u32::from(cdb.head[2]));
+    let session = command.issuer().session;
+    let id = u32::from(cdb.head[2]);
     let key = ListKey { session, unit: info.id, id };
     let job = || {
         let job = copies.find(key).filter(|job| job.action == EXTENDED_COPY_LID1);

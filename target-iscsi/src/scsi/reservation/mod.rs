@@ -29,10 +29,12 @@ pub use notifications::NoticeForwarder;
 
 /// Executes PERSISTENT RESERVE IN.
 pub(super) fn persistent_in<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Step<V> {
-    let (volume, issuer) = (unit.volume.clone(), command.issuer());
+    let volume = unit.volume.clone();
+    let issuer = command.issuer();
     let descriptor = unit.state.descriptor_sense();
     let cdb = &command.request.cdb;
-    let (action, allocation_bytes) = (cdb.head[1] & 0x1F, usize::from(cdb.u16(7)));
+    let action = cdb.head[1] & 0x1F;
+    let allocation_bytes = usize::from(cdb.u16(7));
     Step::Long(Box::pin(async move {
         let outcome = volume.execute(issuer, Operation::Reserve(ReservationAction::Report)).await;
         let report = match outcome {
@@ -62,7 +64,8 @@ pub(super) fn persistent_out<V: Volume>(
 ) -> Result<Step<V>, Failure> {
     let cdb = &command.request.cdb;
     let action = Action::from_cdb(cdb).ok_or_else(|| Sense::cdb_bit(1, 4))?;
-    let (target, portals) = (command.units.target(), command.units.portals());
+    let target = command.units.target();
+    let portals = command.units.portals();
     let requester = Requester {
         nexus: Arc::clone(&command.nexus.state().reservation),
         has_port: &|port| {
@@ -71,8 +74,10 @@ pub(super) fn persistent_out<V: Volume>(
         },
     };
     let operation = output::operation(action, cdb, &data.gather(), &requester)?;
-    let (volume, issuer) = (unit.volume.clone(), command.issuer());
-    let (shared, descriptor) = (Arc::clone(command.nexus.shared()), unit.state.descriptor_sense());
+    let volume = unit.volume.clone();
+    let issuer = command.issuer();
+    let shared = Arc::clone(command.nexus.shared());
+    let descriptor = unit.state.descriptor_sense();
     Ok(Step::Long(Box::pin(async move {
         match volume.execute(issuer, operation).await {
             Ok(Outcome::Reservation { notices, .. }) => {
@@ -95,7 +100,8 @@ pub(super) fn reserve_or_release<V: Volume>(
         return Err(Sense::cdb_bit(1, 4).into());
     }
     let reserves = matches!(command.request.cdb.head[0], 0x16 | 0x56);
-    let (volume, issuer) = (unit.volume.clone(), command.issuer());
+    let volume = unit.volume.clone();
+    let issuer = command.issuer();
     let descriptor = unit.state.descriptor_sense();
     let action = if reserves {
         // Record it before the attempt, so that it is released even if the session ends in between.

@@ -108,7 +108,8 @@ pub fn operation(
     requester: &Requester<'_>,
 ) -> Result<Operation, Failure> {
     check_length(action, cdb, list)?;
-    let (own, second) = (key(list, 0), key(list, 8));
+    let own = key(list, 0);
+    let second = key(list, 8);
     let common = match action {
         Action::Register | Action::RegisterAndIgnore => {
             if list[FLAGS] & (SPEC_I_PT | ALL_TG_PT) != 0 {

@@ -27,8 +27,11 @@ pub fn of_nvme_host(host: HostId) -> Vec<u8> {
     let [a, b, c, d, e, f, g, h, rest @ ..] = host.0;
     let id = u64::from_be_bytes([a, b, c, d, e, f, g, h]);
     let rest = u64::from_be_bytes(rest);
-    let (first, second, third) = (id >> 32, id >> 16 & 0xFFFF, id & 0xFFFF);
-    let (fourth, fifth) = (rest >> 48, rest & 0xFFFF_FFFF_FFFF);
+    let first = id >> 32;
+    let second = id >> 16 & 0xFFFF;
+    let third = id & 0xFFFF;
+    let fourth = rest >> 48;
+    let fifth = rest & 0xFFFF_FFFF_FFFF;
     named(
         0,
         &format!(

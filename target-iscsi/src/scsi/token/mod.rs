@@ -69,7 +69,8 @@ pub(super) fn populate<V: Volume>(
     let owner = Owner { unit: info.id, issuer, project: command.units.target().project };
     let running = shared.copies.begin(Some(key(command, info)), owner, POPULATE_TOKEN, false)?;
     let permit = reservation::permit(&command.request.cdb, &unit.volume, issuer);
-    let (info, descriptor) = (*info, unit.state.descriptor_sense());
+    let info = *info;
+    let descriptor = unit.state.descriptor_sense();
     Ok(Step::Long(Box::pin(async move {
         let permitted = match permit {
             Some(permit) => permit.await,

@@ -145,7 +145,8 @@ fn runs(ranges: &[BlockRange], size: BlockSize) -> impl Iterator<Item = Run> {
 
 /// Pairs the destination ranges, in order, with the source ranges from OFFSET INTO ROD onwards.
 fn pair<V: Volume>(from: &V, rod: &Rod, to: &V, parameters: &Write) -> Result<Vec<Copy<V>>, Failure> {
-    let (source_size, target_size) = (from.info().block_size, to.info().block_size);
+    let source_size = from.info().block_size;
+    let target_size = to.info().block_size;
     let too_few = || Failure::from(Sense::parameter(OFFSET_FIELD));
     let mut skip =
         parameters.offset_blocks.checked_mul(u64::from(target_size.bytes())).ok_or_else(too_few)?;

@@ -261,7 +261,8 @@ impl RdmaTransport {
 
     /// Validates the SGL of the command in `slot` against its transfer of `len` bytes, which is not empty.
     fn check_sgl(&self, slot: Slot, len: u32, from_host: bool) -> Result<(), Status> {
-        let (sgl, capsule) = (self.sqe(slot).sgl, self.capsule(slot));
+        let sgl = self.sqe(slot).sgl;
+        let capsule = self.capsule(slot);
         let fits = match capsule.keyed {
             Some(keyed) => keyed.memory.address.checked_add(len.into()).is_some(),
             None if sgl.identifier != SGL_IN_CAPSULE => return Err(Status::SGL_TYPE_INVALID),

@@ -105,7 +105,8 @@ async fn add_repository(
     ApiJson(AddRepositoryRequest { name, mut location, create }): ApiJson<AddRepositoryRequest>,
 ) -> Result<Json<RepositoryView>, HttpError> {
     let name = parse(Name::parse(&name), "add a backup repository")?;
-    let (state, what) = (control.state(), format!("add backup repository {name}"));
+    let state = control.state();
+    let what = format!("add backup repository {name}");
     if let Some(old) = state.backups().repositories().get(&name)
         && create
         && old.location.url.trim_end_matches('/') != location.url.trim_end_matches('/')
@@ -194,7 +195,8 @@ async fn backups(
     ApiQuery(ListParams { group, selector, expired_under }): ApiQuery<ListParams>,
 ) -> Result<Json<BackupList>, HttpError> {
     let what = "list backups";
-    let (name, group) = (parse(Name::parse(&name), what)?, optional(group.as_deref(), Name::parse, what)?);
+    let name = parse(Name::parse(&name), what)?;
+    let group = optional(group.as_deref(), Name::parse, what)?;
     let selector = optional(selector.as_deref(), Selector::parse, what)?;
     let repository = open(&control, &name).await?;
     if let Some(text) = expired_under {
@@ -252,7 +254,8 @@ async fn change_schedule(
     schedule: Option<BackupSchedule>,
 ) -> Result<Json<RepositoryView>, ApiError> {
     let what = "change a backup schedule";
-    let (name, group) = (parse(Name::parse(&name), what)?, parse(Name::parse(&group), what)?);
+    let name = parse(Name::parse(&name), what)?;
+    let group = parse(Name::parse(&group), what)?;
     let action = BackupAction::SetSchedule { repository: name.clone(), group, schedule };
     show_repository(&control.submit(Action::Backup(action)).await?.state, &name, what)
 }
@@ -271,9 +274,10 @@ async fn set_selector_schedule(
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<SelectorScheduleRequest>,
 ) -> Result<Json<RepositoryView>, HttpError> {
-    let (state, what) = (control.state(), "schedule backups");
-    let (name, selector) =
-        (parse(Name::parse(&name), what)?, parse(Selector::parse(&request.selector), what)?);
+    let state = control.state();
+    let what = "schedule backups";
+    let name = parse(Name::parse(&name), what)?;
+    let selector = parse(Selector::parse(&request.selector), what)?;
     let record = state.backups().find_repository(&name).map_err(|reason| reason.into_error(what))?;
     if !request.allow_empty
         && !record.selectors.contains_key(&ScheduleId::of(&selector))
@@ -316,7 +320,8 @@ async fn remove_selector_schedule(
     ApiQuery(ScheduleParams { selector }): ApiQuery<ScheduleParams>,
 ) -> Result<Json<RepositoryView>, HttpError> {
     let what = "remove a backup schedule";
-    let (name, selector) = (parse(Name::parse(&name), what)?, parse(Selector::parse(&selector), what)?);
+    let name = parse(Name::parse(&name), what)?;
+    let selector = parse(Selector::parse(&selector), what)?;
     let action = BackupAction::SetSelectorSchedule { repository: name.clone(), selector, schedule: None };
     Ok(show_repository(&control.submit(Action::Backup(action)).await?.state, &name, what)?)
 }
@@ -336,7 +341,8 @@ async fn start_job(
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<BackupJobRequest>,
 ) -> Result<(StatusCode, Json<OperationView>), HttpError> {
-    let (state, what) = (control.state(), "start a backup job");
+    let state = control.state();
+    let what = "start a backup job";
     let repository = parse(Name::parse(&name), what)?;
     let task = resolve(&state, &open(&control, &repository).await?, request, what).await?;
     let id = Uuid::new_v4();

@@ -37,7 +37,8 @@ async fn list(
     ApiQuery(query): ApiQuery<EventQuery>,
 ) -> Json<EventList> {
     let _ = tokio::time::timeout(crate::http::health::QUORUM_TIMEOUT, control.read_barrier()).await;
-    let (state, limit) = (control.state(), query.limit.unwrap_or(LIMIT_DEFAULT).clamp(1, LIMIT_MAX));
+    let state = control.state();
+    let limit = query.limit.unwrap_or(LIMIT_DEFAULT).clamp(1, LIMIT_MAX);
     let mut selected = state
         .event_log()
         .before(query.before.unwrap_or(u64::MAX))

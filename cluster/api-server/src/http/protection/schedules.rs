@@ -23,7 +23,8 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 
 fn view(state: &state::State, name: &Name) -> Option<ScheduleView> {
     let group = state.catalog().groups().get(name)?;
-    let (schedule, last) = (group.schedule.as_ref()?, group.scheduled_snapshots().next_back());
+    let schedule = group.schedule.as_ref()?;
+    let last = group.scheduled_snapshots().next_back();
     let paused = state.is_schedule_paused(name);
     Some(ScheduleView {
         group: name.to_string(),

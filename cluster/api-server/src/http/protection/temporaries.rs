@@ -23,7 +23,8 @@ async fn submit(
     step: TemporariesStep,
 ) -> Result<StatusCode, HttpError> {
     let what = format!("manage the temporary objects of {tag}");
-    let (group, tag) = (parse(Name::parse(&group), &what)?, parse(Name::parse(&tag), &what)?);
+    let group = parse(Name::parse(&group), &what)?;
+    let tag = parse(Name::parse(&tag), &what)?;
     control.submit(Action::Temporaries { group, tag, step }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

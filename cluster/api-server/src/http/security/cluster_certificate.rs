@@ -90,7 +90,8 @@ impl ClusterCertificate {
             return Ok(served);
         }
         self.add_address(address);
-        let (mut stored, address) = (self.stored.subscribe(), address.to_string());
+        let mut stored = self.stored.subscribe();
+        let address = address.to_string();
         // The client may have heard of a new issuer already, and would refuse a certificate from the previous one.
         if !self.has_renewal_failed.load(Ordering::Relaxed) {
             let renewed = stored.wait_for(|it| it.as_ref().is_some_and(|it| !self.has_outdated_issuer(it)));
@@ -164,7 +165,8 @@ impl ClusterCertificate {
         self.stored.send_replace(text.and_then(|text| Served::parse(&text, &text).ok()));
         let expires_at_ms = || self.stored.borrow().as_ref().map(|it| it.expires_at_ms);
         // Empty at first, because the names and the CA may have changed since the file was written.
-        let (mut certified, mut issuer) = (Vec::new(), Vec::new());
+        let mut certified = Vec::new();
+        let mut issuer = Vec::new();
         loop {
             let names = self.names_with(&self.addresses.lock().expect("no panic while held"));
             let mut failure = None;

@@ -84,8 +84,8 @@ async fn update(
     ApiJson(UpdateProjectRequest { quota_bytes, objects_max }): ApiJson<UpdateProjectRequest>,
 ) -> Result<Json<ProjectView>, HttpError> {
     let what = "change a project";
-    let (project, limits) =
-        (parse(ProjectName::parse(&name), what)?, ProjectLimits { quota_bytes, objects_max });
+    let project = parse(ProjectName::parse(&name), what)?;
+    let limits = ProjectLimits { quota_bytes, objects_max };
     if limits == ProjectLimits::default() {
         return Err(ApiError::new(ApiErrorKind::Invalid, what, "the request changes nothing").into());
     }

@@ -198,12 +198,14 @@ pub async fn confine(State(control): State<ControlHandle>, mut request: Request,
     let Some(Tenant(Some(project))) = request.extensions().get::<Tenant>().cloned() else {
         return next.run(request).await;
     };
-    let (before, what) = (control.state(), format!("{} {}", request.method(), request.uri().path()));
+    let before = control.state();
+    let what = format!("{} {}", request.method(), request.uri().path());
     if let Err(reason) = check(&before, &project, &mut request).await {
         return HttpError::from(reason.into_error(what)).into_response();
     }
     let response = next.run(request).await;
-    let (mut linked, after) = (before.tenancy().linked_names(&project), control.state());
+    let mut linked = before.tenancy().linked_names(&project);
+    let after = control.state();
     if !Arc::ptr_eq(&before, &after) {
         linked.extend(after.tenancy().linked_names(&project));
     }

@@ -120,7 +120,8 @@ impl RedbStorage {
 
     /// Writes the first records under a temporary name, and renames the file.
     fn create(&mut self, changes: &[Change]) -> Result<(), StorageError> {
-        let (path, draft) = (self.path.clone(), self.path.with_extension("new"));
+        let path = self.path.clone();
+        let draft = self.path.with_extension("new");
         let created = guarded(&path, "create", || {
             fs::remove_file(&draft)
                 .or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;

@@ -26,7 +26,8 @@ fn target_bytes(file_bytes: u64) -> u64 {
 /// preallocate.
 pub fn replenish(file: &File) -> io::Result<()> {
     let metadata = file.metadata()?;
-    let (allocated, target) = (metadata.blocks() * 512, target_bytes(metadata.len()));
+    let allocated = metadata.blocks() * 512;
+    let target = target_bytes(metadata.len());
     if allocated >= target {
         return Ok(());
     }

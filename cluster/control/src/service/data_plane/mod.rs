@@ -312,7 +312,8 @@ impl Live {
     /// Returns the reason why the blocks that `volume` inherits cannot be read, or are not known to be readable.
     pub(super) fn parent_fault(&self, state: &State, volume: &Volume) -> Option<String> {
         state.catalog().ancestors_of(volume).find_map(|base| {
-            let (name, cause) = (base.group(), self.volume_fault(state, base)?);
+            let name = base.group();
+            let cause = self.volume_fault(state, base)?;
             Some(format!("the blocks that it shares with group {name} are unavailable: {cause}"))
         })
     }
@@ -353,8 +354,8 @@ impl IoReport {
 
 impl From<&VolumeCounts> for IoReport {
     fn from(counts: &VolumeCounts) -> Self {
-        let (read_latency, write_latency) =
-            ((&counts.read_latencies).into(), (&counts.write_latencies).into());
+        let read_latency = (&counts.read_latencies).into();
+        let write_latency = (&counts.write_latencies).into();
         Self { counters: counts.into(), read_latency, write_latency }
     }
 }

@@ -92,7 +92,8 @@ pub(super) async fn add(
     let (id, action) = match unused {
         Some(device) => (device.id, Action::ReopenDevice { device: device.id, clear_failure: true }),
         None => {
-            let (id, identity) = (moved.map_or(new_id, |device| device.id), DiskIdentity::default());
+            let id = moved.map_or(new_id, |device| device.id);
+            let identity = DiskIdentity::default();
             (
                 id,
                 Action::AddDevice(NewDevice {

@@ -484,7 +484,8 @@ impl ControlHandle {
     /// # Errors
     /// If the node is unreachable, or does not answer within 2 s.
     pub async fn await_recorded(&self, node: NodeId, revision: u64) -> Result<bool, Reason> {
-        let (control, request) = (self.clone(), Request::Record { revision });
+        let control = self.clone();
+        let request = Request::Record { revision };
         match self.query(|reply| Query::Ask { control, node, request, reply }).await?? {
             Response::Recorded(is_recorded) => Ok(is_recorded),
             _ => Err(unexpected_response()),
@@ -575,7 +576,8 @@ impl ControlHandle {
     /// Makes `to` the owner of a group, and waits until it serves it. If it has no replica, it takes that of the
     /// owner, or else another that the failure domains permit; the data follows in the background.
     pub async fn move_group(&self, group: &Name, to: NodeId) -> Result<Applied, ApiError> {
-        let (state, action) = (self.state(), Action::MoveGroup { group: group.clone(), to });
+        let state = self.state();
+        let action = Action::MoveGroup { group: group.clone(), to };
         let Some(current) = state.catalog().groups().get(group).filter(|it| it.admits(to)) else {
             return self.submit(action).await;
         };
@@ -588,7 +590,8 @@ impl ControlHandle {
         sources.sort_by_key(|node| *node != current.owner);
         let mut refusal = None;
         for from in sources.into_iter().filter(|_| !current.is_replica_node(to)) {
-            let (kind, cause) = (ashlar_state::StoreKind::Replicas, MoveCause::Locality);
+            let kind = ashlar_state::StoreKind::Replicas;
+            let cause = MoveCause::Locality;
             let replace = Action::ReplaceStore { group: group.clone(), kind, from, skip: 0, to, cause };
             match self.submit(replace).await {
                 Ok(_) => {
@@ -662,7 +665,8 @@ impl ControlHandle {
     /// The leader asks all nodes. Any other node gets the leader's latest result, so that a call on every node costs each
     /// node one report, and not one report per node. Every node must therefore call this regularly.
     pub async fn poll_fullest_pool(&self) -> Option<PoolSpace> {
-        let (leader, state) = (self.cluster_status().await.ok()?.leader?, self.state());
+        let leader = self.cluster_status().await.ok()?.leader?;
+        let state = self.state();
         if leader == state.local_node() {
             let fullest =
                 PoolSpace::tightest(self.live(&state, Scope::NONE).await.storage.pools.into_values());
@@ -718,7 +722,8 @@ impl ControlHandle {
         class: Option<ashlar_state::DeviceClass>,
         force: bool,
     ) -> Result<(Uuid, Arc<State>), ApiError> {
-        let (node, request) = (node.unwrap_or(self.state().local_node()), format!("add device {path}"));
+        let node = node.unwrap_or(self.state().local_node());
+        let request = format!("add device {path}");
         let added =
             self.change_device(node, Request::AddDevice { path, size_bytes, class, force }, &request).await?;
         let state = self.state();

@@ -46,8 +46,8 @@ pub(super) fn dependents_finding(state: &State, live: &Live) -> Option<Finding> 
 /// Describes a loss that `group` survives and `other` does not, if there is one.
 fn weakness(group: &Group, other: &Group) -> Option<String> {
     let covers_domain = other.failure_domain.implies(&group.failure_domain);
-    let (survived, domain) =
-        (if covers_domain { other.policy.tolerated_failures() } else { 0 }, &group.failure_domain);
+    let survived = if covers_domain { other.policy.tolerated_failures() } else { 0 };
+    let domain = &group.failure_domain;
     (survived < group.policy.tolerated_failures()).then(|| match survived {
         0 => format!("one {domain}"),
         _ => format!("{} {domain}s", survived + 1),

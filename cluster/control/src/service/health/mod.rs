@@ -43,7 +43,8 @@ const NAMES_MAX: usize = 5;
 fn listing<T: Display>(noun: &str, names: impl IntoIterator<Item = T>) -> String {
     let mut names = names.into_iter();
     let listed: Vec<_> = names.by_ref().take(NAMES_MAX).map(|name| name.to_string()).collect();
-    let (plural, listed) = (if listed.len() == 1 { "" } else { "s" }, listed.join(", "));
+    let plural = if listed.len() == 1 { "" } else { "s" };
+    let listed = listed.join(", ");
     match names.count() {
         0 => format!("{noun}{plural} {listed}"),
         more => format!("{noun}s {listed} and {more} more"),

@@ -43,7 +43,8 @@ pub fn sole_paths(state: &State, live: &Live, node: NodeId) -> SolePathList {
         let through = |is_wanted: &dyn Fn(NodeId) -> bool| -> BTreeSet<_> {
             connections.iter().filter(|it| is_wanted(it.1)).map(|it| it.0).collect()
         };
-        let (working, others) = (through(&|it| in_service.contains(&it)), through(&|it| it != node));
+        let working = through(&|it| in_service.contains(&it));
+        let others = through(&|it| it != node);
         let volumes = target.namespaces.values().map(|id| &state.catalog().volumes()[id]);
         let bound: Vec<_> =
             volumes.filter(|it| state.catalog().bound_node(it) == Some(node)).map(|it| &it.name).collect();
@@ -57,12 +58,14 @@ pub fn sole_paths(state: &State, live: &Live, node: NodeId) -> SolePathList {
             } else {
                 continue;
             };
-            let (target, host) = (name.to_string(), host_of(initiator));
+            let target = name.to_string();
+            let host = host_of(initiator);
             paths.push(SolePathView { target, initiator: initiator.to_owned(), host, reason });
         }
         let guests = hosts.vhost_devices.iter().filter(|it| it.gateway == node);
         for host in guests.map(|it| &it.host).collect::<BTreeSet<_>>() {
-            let (target, reason) = (name.to_string(), "it uses vhost-user-blk on this node".to_owned());
+            let target = name.to_string();
+            let reason = "it uses vhost-user-blk on this node".to_owned();
             paths.push(SolePathView { target, initiator: host.clone(), host: Some(host.clone()), reason });
         }
     }

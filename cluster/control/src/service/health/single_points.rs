@@ -66,7 +66,8 @@ fn own_exposures(state: &State, live: &Live, name: &Name, group: &Group) -> Expo
         };
         return [(group.owner, exposure)].into();
     }
-    let (redundancy, mut found) = (Redundancy::of(state, live, group), Vec::new());
+    let redundancy = Redundancy::of(state, live, group);
+    let mut found = Vec::new();
     for copyset in group.layout.copyset_masks() {
         let current: Vec<_> = redundancy.current_stores(copyset).collect();
         let Some(first) = current.first() else { continue };
@@ -206,7 +207,8 @@ pub(in crate::service) fn consequences_of_loss(
     node: NodeId,
 ) -> (Vec<RiskView>, Vec<String>) {
     let risk = |(name, exposures): (&Name, Exposures)| {
-        let (group, reason) = (&state.catalog().groups()[name], exposures.get(&node)?.risk().to_owned());
+        let group = &state.catalog().groups()[name];
+        let reason = exposures.get(&node)?.risk().to_owned();
         let replicas_left = Redundancy::of(state, live, group).current_count(Some(node)) as u8;
         Some(RiskView { group: name.to_string(), replicas_left, reason })
     };

@@ -18,7 +18,8 @@ pub(super) fn space_findings(state: &State, live: &Live) -> Vec<(NodeId, Finding
     let mut percents = BTreeMap::new();
     let mut findings = Vec::new();
     for (&node, pool) in live.storage.pools.iter().filter(|(_, it)| it.is_low || it.spare_bytes() == 0) {
-        let (class, of_class) = (pool.class, of_class(state, pool.class));
+        let class = pool.class;
+        let of_class = of_class(state, pool.class);
         let devices = || {
             state.devices().of_node(node).filter(|device| device.is_open() && class.includes(device.class))
         };

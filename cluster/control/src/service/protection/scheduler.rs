@@ -57,7 +57,9 @@ pub(in crate::service) async fn run_schedules<E: Env>(
 /// Prunes the snapshots of one group, and takes one if it is due. Pruning comes first, because it may free the
 /// space that the snapshot needs.
 async fn visit<E: Env>(replica: &Replica<E>, storage: &dyn Storage, name: &Name, progress: &mut Progress) {
-    let (state, control, env) = (replica.state(), replica.handle(), replica.env());
+    let state = replica.state();
+    let control = replica.handle();
+    let env = replica.env();
     let Some(group) = state.catalog().groups().get(name).filter(|group| group.owner == replica.id()) else {
         return;
     };

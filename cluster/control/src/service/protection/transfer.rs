@@ -103,7 +103,8 @@ pub(in crate::service) async fn execute<E: Env>(
     group: GroupId,
     transfer: Transfer,
 ) -> Result<Response, Reason> {
-    let (state, phase) = (replica.state(), replica.handle().phase());
+    let state = replica.state();
+    let phase = replica.handle().phase();
     let unavailable = |what: String| {
         Reason::new(
             ApiErrorKind::Unavailable,
@@ -178,7 +179,8 @@ fn total_bytes(extents: &[ExtentView]) -> u64 {
 fn check_write(write: &ImportWrite, volume: &Volume) -> Result<(), Reason> {
     check_extents(&write.extents, volume.block_size_bytes, volume.size_bytes, TRANSFER_BYTES_MAX as u64)?;
     check_extents(&write.zeros, volume.block_size_bytes, volume.size_bytes, TRANSFER_ZERO_BYTES_MAX)?;
-    let (expected, actual) = (total_bytes(&write.extents), write.data.len() as u64);
+    let expected = total_bytes(&write.extents);
+    let actual = write.data.len() as u64;
     if expected != actual {
         let cause = format!("the extents have {expected} bytes, but the data has {actual}");
         return Err(Reason::new(ApiErrorKind::Invalid, cause));

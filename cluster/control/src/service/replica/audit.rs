@@ -28,7 +28,8 @@ impl AuditTrail {
         let new: Vec<_> = log.before(u64::MAX).take_while(|(id, _)| *id > previous).collect();
         for (id, entry) in new.into_iter().rev() {
             if id > previous + 1 {
-                let (first, last) = (previous + 1, id - 1);
+                let first = previous + 1;
+                let last = id - 1;
                 tracing::warn!(target: AUDIT_TARGET, first, last, "events were evicted before this node received them");
             }
             previous = id;

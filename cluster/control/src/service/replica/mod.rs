@@ -174,7 +174,8 @@ impl<E: Env> Replica<E> {
     /// Waits until this node serves a group under `epoch` or a later one.
     pub async fn await_group(&self, storage: &dyn Storage, group: GroupId, epoch: u64) -> Result<(), Reason> {
         self.timeout(OPEN_TIMEOUT, storage.await_group(group, epoch)).await.unwrap_or_else(|| {
-            let (node, seconds) = (self.state().membership().node_name(self.id()), OPEN_TIMEOUT.as_secs());
+            let node = self.state().membership().node_name(self.id());
+            let seconds = OPEN_TIMEOUT.as_secs();
             Err(Reason::new(
                 ApiErrorKind::Unavailable,
                 format!("node {node} has not opened the group within {seconds} s"),
@@ -196,7 +197,8 @@ impl<E: Env> Replica<E> {
     }
 
     pub fn status(&self) -> ClusterStatus {
-        let (status, members) = (self.member.status(), self.member.members());
+        let status = self.member.status();
+        let members = self.member.members();
         let members = members.iter().map(|(id, member)| {
             let unreachable = self.member.reachability(id).err();
             (node_id(id), MemberStatus { is_voter: member.voter, unreachable })
@@ -248,7 +250,8 @@ impl<E: Env> Replica<E> {
 
     /// Publishes each grant, renewal and revocation of the member's lease, and tells the member of resignations.
     pub async fn publish_lease(&self) -> std::convert::Infallible {
-        let (member, handle) = (self.member(), self.handle());
+        let member = self.member();
+        let handle = self.handle();
         loop {
             let has_resigned = handle.fitness().has_resigned;
             member.set_resigned(has_resigned);
@@ -392,7 +395,8 @@ impl<E: Env> Replica<E> {
     }
 
     pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + use<E> {
-        let (env, deadline) = (self.env.clone(), self.env.now().plus(duration));
+        let env = self.env.clone();
+        let deadline = self.env.now().plus(duration);
         async move { env.sleep_until(deadline).await }
     }
 

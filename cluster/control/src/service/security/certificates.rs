@@ -99,7 +99,8 @@ impl ControlHandle {
     pub async fn prepare_ca(&self, secret: [u8; 32]) -> Result<Applied, ApiError> {
         let id = self.state().membership().cluster().map_or(0, |cluster| cluster.id.as_u128());
         let ca = ClusterCa::create_successor(PeerClusterId(id), PrivateKey::from_secret_bytes(secret));
-        let (certificate, key) = (ca.certificate().0.clone(), SecretKey::new(secret).into());
+        let certificate = ca.certificate().0.clone();
+        let key = SecretKey::new(secret).into();
         self.submit(Action::Rotation(RotationAction::PrepareCa { certificate, key })).await
     }
 
@@ -109,7 +110,8 @@ impl ControlHandle {
     /// # Errors
     /// If none of them issues it.
     pub async fn certify(&self, subject: Subject, lifetime: Lifetime) -> Result<Vec<Certificate>, Reason> {
-        let (state, status) = (self.state(), self.cluster_status().await?);
+        let state = self.state();
+        let status = self.cluster_status().await?;
         let is_issuer = |node: &NodeId| {
             state.membership().cluster().is_some_and(|it| state.master_keys().can_reveal(*node, &it.ca_key))
         };
@@ -218,7 +220,8 @@ pub(in crate::service) async fn renew_peer_certificate<E: Env>(
     lifetime: Lifetime,
 ) -> Infallible {
     let Some(port) = replica.member().data_port() else { std::future::pending().await };
-    let (control, identity) = (replica.handle(), port.identity());
+    let control = replica.handle();
+    let identity = port.identity();
     let expires_at_ms = || identity.certificate().expires_at_ms().unwrap_or(0);
     loop {
         let mut failure = None;

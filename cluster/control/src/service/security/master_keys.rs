@@ -27,7 +27,8 @@ impl ControlHandle {
     /// # Errors
     /// Without `force`, if a node that needs the key lacks it.
     pub async fn rotate_master_key(&self, to: Option<KeyId>, force: bool) -> Result<Applied, ApiError> {
-        let (state, request) = (self.state(), "rotate the master key");
+        let state = self.state();
+        let request = "rotate the master key";
         let from = state.master_keys().current();
         let newest = state.newest_master_key().filter(|key| !state.master_keys().used().contains(key));
         let to = to.or(newest).ok_or_else(|| {
@@ -44,7 +45,9 @@ pub(in crate::service) async fn wrap<E: Env>(
     replica: &Replica<E>,
     mut action: Action,
 ) -> Result<Action, Reason> {
-    let (state, keys, env) = (replica.state(), replica.handle().keys(), replica.env());
+    let state = replica.state();
+    let keys = replica.handle().keys();
+    let env = replica.env();
     let Some(key) = state.master_keys().current() else { return Ok(action) };
     if let Action::CreateVolume(new) = action.without_session_mut() {
         let mut bytes = [0; 32];
@@ -62,7 +65,8 @@ pub(in crate::service) async fn wrap<E: Env>(
 /// Commits `step` unless it changes nothing.
 async fn commit<E: Env>(replica: &Replica<E>, step: KeyAction) -> Result<(), ApiError> {
     let action = Action::MasterKey(step);
-    let (request, change) = (action.describe(), replica.submission(action, None));
+    let request = action.describe();
+    let change = replica.submission(action, None);
     if !replica.preview(&change)?.1.is_empty() {
         replica.propose(change, &request).await?;
     }
@@ -71,14 +75,16 @@ async fn commit<E: Env>(replica: &Replica<E>, step: KeyAction) -> Result<(), Api
 
 /// Rewraps those of `holders` whose present key this node has.
 async fn rewrap<E: Env>(replica: &Replica<E>, holders: &[SecretHolder], to: KeyId) -> Result<(), ApiError> {
-    let (state, keys) = (replica.state(), replica.handle().keys());
+    let state = replica.state();
+    let keys = replica.handle().keys();
     let batch = holders.iter().filter_map(|holder| state.prepare_rewrap(holder, keys, to).ok()).collect();
     commit(replica, KeyAction::Rewrap(batch)).await
 }
 
 /// Records this node's keys, and gives the cluster its first master key once every node that needs it has it.
 pub(in crate::service) async fn report_keys<E: Env>(replica: &Replica<E>) -> Result<(), ApiError> {
-    let (state, keys) = (replica.state(), replica.handle().keys());
+    let state = replica.state();
+    let keys = replica.handle().keys();
     keys.forget_unused(&state.master_keys().used());
     let report = keys.report();
     let first = report.listed.last().copied().filter(|_| state.master_keys().current().is_none());
@@ -127,7 +133,8 @@ async fn pass<E: Env>(replica: &Replica<E>) -> Result<bool, ApiError> {
 
 /// Keeps the state's record of this node's keys up to date, and does this node's part of rotations.
 pub(in crate::service) async fn manage_master_keys<E: Env>(replica: &Replica<E>) -> Infallible {
-    let (handle, keys) = (replica.handle(), replica.handle().keys());
+    let handle = replica.handle();
+    let keys = replica.handle().keys();
     let relay = async {
         loop {
             let seen = keys.generation();
@@ -139,7 +146,8 @@ pub(in crate::service) async fn manage_master_keys<E: Env>(replica: &Replica<E>)
         let version = || (keys.generation(), replica.state().applied());
         let has_keys =
             || keys.generation() > 0 || replica.state().master_keys().keys_of(replica.id()).is_some();
-        let (mut done, mut pause) = (None, PAUSE_MIN);
+        let mut done = None;
+        let mut pause = PAUSE_MIN;
         loop {
             let seen =
                 handle.wait_for(|| Some(version()).filter(|now| has_keys() && done != Some(*now))).await;

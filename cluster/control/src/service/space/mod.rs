@@ -146,7 +146,8 @@ pub(super) fn present_space(state: &State, live: &Live) -> SpaceView {
 
 /// Returns the space of the cluster with last known figures, or `None` if it needs none.
 pub(super) fn last_known_view(state: &State, live: &Live) -> Option<LastKnownClusterSpaceView> {
-    let (last, mut ages_ms) = (live.last_known.as_ref()?, Vec::new());
+    let last = live.last_known.as_ref()?;
+    let mut ages_ms = Vec::new();
     let usable_free_bytes =
         Some(recall_usable_bytes(state, live, last, state.placer().default_class(), &mut ages_ms));
     let used_bytes = recall_used_bytes(state, live, last, &mut ages_ms);

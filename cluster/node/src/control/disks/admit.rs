@@ -147,7 +147,8 @@ impl<P: Platform> Admission<'_, P> {
         match self.check_image(path, volume.id.0, is_own).await? {
             Some(probe) if probe.disk.size_bytes >= volume.size_bytes => Ok(probe.disk.identity),
             Some(probe) => {
-                let (has, needs) = (probe.disk.size_bytes, volume.size_bytes);
+                let has = probe.disk.size_bytes;
+                let needs = volume.size_bytes;
                 Err(Reason::new(
                     ApiErrorKind::Invalid,
                     format!("{path} has {has} bytes, but the volume needs {needs}"),

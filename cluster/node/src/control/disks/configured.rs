@@ -166,10 +166,12 @@ impl<P: Platform> ConfiguredDevices<P> {
         found: Option<&Option<Probe>>,
         missing: &BTreeSet<Uuid>,
     ) -> Result<bool, ApiError> {
-        let (path, devices) = (&entry.path, || state.local_devices());
+        let path = &entry.path;
+        let devices = || state.local_devices();
         let conflict =
             |cause, hint| Err(ApiError::new(ApiErrorKind::Conflict, "add a device", cause).hint(hint));
-        let (is_absent, probe) = (matches!(found, Some(None)), found.and_then(Option::as_ref));
+        let is_absent = matches!(found, Some(None));
+        let probe = found.and_then(Option::as_ref);
         if let Some(probe) = probe {
             // A volume that this machine connects can get the kernel name of a disk that is absent.
             if let Some(bits) = probe.disk.identity.names.iter().find_map(|name| wwid_bits(name))

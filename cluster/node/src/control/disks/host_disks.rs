@@ -44,7 +44,8 @@ impl<'a> Image<'a> {
     }
 
     fn exposure(&self, probe: &Probe) -> Option<Exposure> {
-        let (recorded, disk) = (&self.volume.identity, &probe.disk);
+        let recorded = &self.volume.identity;
+        let disk = &probe.disk;
         let mut layers = once(&disk.identity).chain(&disk.lower);
         let cause = |verb| {
             format!(

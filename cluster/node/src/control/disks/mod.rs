@@ -261,7 +261,9 @@ impl<P: Platform> Disks<P> {
         probes.sort_by_key(|it| {
             (!configured.contains(&it.path), devices().all(|device| device.path != it.path))
         });
-        let (mut found, mut problems, mut targets) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut found = Vec::new();
+        let mut problems = Vec::new();
+        let mut targets = BTreeSet::new();
         for probe in probes.into_iter().filter(|it| targets.insert(it.disk.target.clone())) {
             let is_configured = configured.contains(&probe.path);
             let is_vouched_for = |it: &Exposure| {

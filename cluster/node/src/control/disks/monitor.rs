@@ -66,7 +66,8 @@ impl<P: Platform> Monitor<P> {
     /// Returns the state to open them by, and the disks that must not be opened, each with the reason.
     pub async fn locate_all(&self, state: &State) -> (State, BTreeMap<Uuid, DeviceFault>) {
         let wanted: Vec<_> = RecordedDisk::all(state).collect();
-        let (mut located, mut rejected) = (state.clone(), BTreeMap::new());
+        let mut located = state.clone();
+        let mut rejected = BTreeMap::new();
         for (&disk, location) in wanted.iter().zip(self.locator.locate(state, &wanted).await) {
             if let Some(action) = change_of(disk, &location) {
                 // The disk is served even if the control state cannot be written now.
@@ -126,7 +127,8 @@ impl<P: Platform> Monitor<P> {
     }
 
     async fn grow_devices(&self) {
-        let (state, configured) = (self.control.state(), self.configured());
+        let state = self.control.state();
+        let configured = self.configured();
         for device in state.local_devices() {
             self.storage.grow_device(device.id, configured.size_bytes_min(&device.path).await).await;
         }
@@ -224,7 +226,9 @@ fn change_of(disk: RecordedDisk<'_>, location: &Location) -> Option<Action> {
                 );
             }
             let is_recorded = path == disk.path() && identity == disk.identity() && !disk.is_displaced();
-            let (disk, path, identity) = (disk.id(), path.clone(), Some(identity.clone()));
+            let disk = disk.id();
+            let path = path.clone();
+            let identity = Some(identity.clone());
             (!is_recorded).then_some(Action::LocateDisk { disk, path, identity })
         }
         Location::Rejected { displaced: true, .. } if !disk.is_displaced() => {

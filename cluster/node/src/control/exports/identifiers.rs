@@ -17,7 +17,8 @@ const PORT_IDS: u16 = 63;
 /// Returns the controller ids of the node in `slot`. A node without peers may exceed its range if it is
 /// configured for more than that many controllers.
 pub(super) fn controller_ids(slot: u16, is_alone: bool, controllers_max: u16) -> RangeInclusive<u16> {
-    let (mut first, mut index) = (1, slot);
+    let mut first = 1;
+    let mut index = slot;
     for (slots, ids) in CNTLID_TIERS {
         if index < slots {
             let first = first + index * ids;

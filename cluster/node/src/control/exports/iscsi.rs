@@ -31,7 +31,8 @@ pub(super) async fn targets(
     portals: &[Portal],
 ) -> Targets {
     let known = OptionalChap::of(state, keys).await;
-    let (mut targets, mut pacer) = (TargetMap::default(), slices::pacer());
+    let mut targets = TargetMap::default();
+    let mut pacer = slices::pacer();
     for target in state.local_targets() {
         let access = match open_to_all || target.access.any_host {
             // iSCSI would carry the data in the clear.
@@ -65,7 +66,8 @@ async fn target(
     access: Access,
     pacer: &mut Pacer,
 ) -> Target {
-    let (mut groups, mut attached) = (BTreeMap::new(), Vec::new());
+    let mut groups = BTreeMap::new();
+    let mut attached = Vec::new();
     for (nsid, volume, name, group) in super::attached(state, target) {
         let entry =
             groups.entry(group.ana_group_id).or_insert(AttachedGroup { name, group, is_routed: false });
@@ -77,7 +79,8 @@ async fn target(
     let mut units = BTreeMap::new();
     for (nsid, stored, id) in attached {
         if let (Ok(lun), Some(info)) = (u16::try_from(nsid), volumes.get(&VolumeId(stored.id.0))) {
-            let (volume, name) = (super::exported(target, info), stored.name.to_string());
+            let volume = super::exported(target, info);
+            let name = stored.name.to_string();
             let shares_space = matches!(stored.backing, Backing::Log { thick: false });
             units.insert(lun, Unit { volume, name, port_group: numbers[&id], shares_space });
         }

@@ -25,7 +25,9 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(500);
 impl<P: Platform> Exports<P> {
     /// Follows the node's lease for as long as the node runs.
     pub async fn watch_isolation(self: Rc<Self>) {
-        let (env, control, mut delay) = (self.platform.env(), &self.control, STARTUP_DELAY);
+        let env = self.platform.env();
+        let control = &self.control;
+        let mut delay = STARTUP_DELAY;
         loop {
             control.wait_for(|| has_peers(&control.state()).then_some(())).await;
             let overdue = async {
@@ -47,7 +49,8 @@ impl<P: Platform> Exports<P> {
 
     /// Waits until the node has a valid lease or no peers. Returns the time until which that holds.
     async fn connected(&self) -> Instant {
-        let (env, control) = (self.platform.env(), &self.control);
+        let env = self.platform.env();
+        let control = &self.control;
         let valid = async {
             let mut leases = control.ownership().follow_lease();
             loop {

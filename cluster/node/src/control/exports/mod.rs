@@ -284,7 +284,8 @@ impl<P: Platform> Exports<P> {
     /// Copies the node's lease to [`Self::access_lease`], but that of a new incarnation only once the targets have
     /// the state that created it. Revocations do not wait for a node that is between two incarnations.
     pub async fn publish_access_lease(self: Rc<Self>) {
-        let (mut leases, mut applied) = (self.control.ownership().follow_lease(), None);
+        let mut leases = self.control.ownership().follow_lease();
+        let mut applied = None;
         loop {
             let known = leases.next().await;
             if known.map(|lease| lease.incarnation) != applied {
@@ -320,7 +321,8 @@ impl<P: Platform> Exports<P> {
             |id| routed_info(state, state.catalog().volumes().get(id)?).or_else(|| self.volumes.info(*id));
         let open: BTreeMap<_, _> =
             slices::collect(attached.filter_map(|id| Some((VolumeId(id.0), info(id)?)))).await;
-        let (ports, portals) = (self.ports.borrow().clone(), self.portals.borrow().clone());
+        let ports = self.ports.borrow().clone();
+        let portals = self.portals.borrow().clone();
         let key_generation = self.control.keys().generation();
         let inputs = Inputs { state: state.clone(), key_generation, open, offline, ports, portals };
         let current = self.configuration.borrow().clone();
@@ -362,7 +364,8 @@ impl<P: Platform> Exports<P> {
 
     async fn derive(&self, inputs: &Inputs) -> Configuration {
         let (Inputs { state, open, offline, ports, portals, .. }, keys) = (inputs, self.control.keys());
-        let (open_to_all, referrals) = (self.settings.open_to_all, &self.settings.config.nvmeof.referrals);
+        let open_to_all = self.settings.open_to_all;
+        let referrals = &self.settings.config.nvmeof.referrals;
         let nvmeof = nvmeof::targets(state, keys, open, offline, open_to_all, ports, referrals).await;
         let iscsi = iscsi::targets(state, keys, open, offline, open_to_all, portals).await;
         Configuration { nvmeof: Arc::new(nvmeof), iscsi: Arc::new(iscsi) }
@@ -371,7 +374,8 @@ impl<P: Platform> Exports<P> {
     /// Returns the attached volumes whose disks have returned, but which hosts cannot access until the next
     /// update of the targets.
     pub fn inaccessible_volumes(&self, state: &State) -> Vec<ashlar_state::VolumeId> {
-        let (reported, current) = (self.offline.borrow(), self.offline_groups(state));
+        let reported = self.offline.borrow();
+        let current = self.offline_groups(state);
         let groups = reported.difference(&current).filter_map(|id| state.catalog().group_by_id(*id));
         let volumes = groups.flat_map(|(name, _)| state.catalog().volumes_of(name)).map(|volume| volume.id);
         volumes.filter(|id| !state.exports().attachments(*id).is_empty()).collect()
@@ -392,7 +396,8 @@ impl<P: Platform> Exports<P> {
 
     /// Returns the addresses at which the NVMe/TCP target accepts I/O, and those of the iSCSI target.
     pub fn listen_addresses(&self) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
-        let (ports, portals) = (self.ports.borrow(), self.portals.borrow());
+        let ports = self.ports.borrow();
+        let portals = self.portals.borrow();
         (
             on(Fabric::Tcp, &ports).map(|(listen, _)| listen).collect(),
             portals.iter().map(|portal| portal.listen).collect(),
@@ -402,7 +407,8 @@ impl<P: Platform> Exports<P> {
     /// Returns the NVMe/TCP and the iSCSI addresses that discovery announces for a target that is restricted
     /// to `listen`, or unrestricted if that is empty.
     pub fn announced_addresses(&self, listen: &BTreeSet<SocketAddr>) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
-        let (ports, portals) = (self.ports.borrow(), self.portals.borrow());
+        let ports = self.ports.borrow();
+        let portals = self.portals.borrow();
         (
             announced(listen, on(Fabric::Tcp, &ports)),
             announced(listen, portals.iter().map(|portal| (portal.listen, portal.advertise))),

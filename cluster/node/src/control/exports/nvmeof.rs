@@ -30,11 +30,14 @@ pub(super) async fn targets(
     ports: &[Port],
     referrals: &[SocketAddr],
 ) -> Targets {
-    let (mut subsystems, mut pacer) = (TargetMap::default(), slices::pacer());
+    let mut subsystems = TargetMap::default();
+    let mut pacer = slices::pacer();
     for target in state.local_targets() {
-        let (mut namespaces, mut ana_groups) = (BTreeMap::new(), BTreeMap::new());
+        let mut namespaces = BTreeMap::new();
+        let mut ana_groups = BTreeMap::new();
         for (nsid, volume, name, group) in super::attached(state, target) {
-            let (info, ana_group) = (volumes.get(&VolumeId(volume.id.0)), target.ana_group_id(group));
+            let info = volumes.get(&VolumeId(volume.id.0));
+            let ana_group = target.ana_group_id(group);
             namespaces.extend(
                 info.map(|info| (nsid, Namespace { volume: super::exported(target, info), ana_group })),
             );
@@ -79,7 +82,8 @@ pub(super) async fn targets(
 fn remote_ports(state: &State, target: &state::Target) -> Vec<RemotePort> {
     let mut ports = Vec::new();
     for state::Node { slot, profile, .. } in super::remote_gateways(state) {
-        let (tcp, rdma) = (&profile.nvme_addresses, &profile.rdma_addresses);
+        let tcp = &profile.nvme_addresses;
+        let rdma = &profile.rdma_addresses;
         for (fabric, first, recorded) in [(Fabric::Tcp, 0, tcp), (Fabric::Rdma, tcp.len(), rdma)] {
             for (index, address) in target.addresses_on(profile, recorded) {
                 ports.push(RemotePort { id: port_id(*slot, first + index), fabric, address });

@@ -99,7 +99,9 @@ impl Rollout {
         slices::for_each(current.nvmeof.hosts.keys(), |nqn| hosts.share_if_equal(nqn, &current.nvmeof.hosts))
             .await;
         let has_other_keys = hosts.changes_since(&current.nvmeof.hosts).next().is_some();
-        let (mut deferred, mut withholds_volumes, mut pacer) = (VecDeque::new(), false, slices::pacer());
+        let mut deferred = VecDeque::new();
+        let mut withholds_volumes = false;
+        let mut pacer = slices::pacer();
         for (nqn, iqn) in names {
             let (subsystem, mut target) =
                 subsystems.remove(&nqn).zip(targets.remove(&iqn)).expect("each target has unique names");
@@ -140,7 +142,8 @@ impl Iterator for Rollout {
     type Item = Configuration;
 
     fn next(&mut self) -> Option<Configuration> {
-        let (mut step, mut volumes) = (self.next.take()?, 0);
+        let mut step = self.next.take()?;
+        let mut volumes = 0;
         let volumes_max = if std::mem::take(&mut self.withholds_volumes) { 0 } else { STEP_VOLUMES };
         while volumes < volumes_max
             && let Some(views) = self.deferred.pop_front()

@@ -147,7 +147,8 @@ async fn derive(
             }
         }
     }
-    let (mut long_name, mut is_full) = (None, false);
+    let mut long_name = None;
+    let mut is_full = false;
     for target in state.local_targets() {
         let mut hosts = Vec::new();
         for host in state.exports().hosts_of(target) {
@@ -162,7 +163,8 @@ async fn derive(
         for id in target.namespaces.values() {
             pacer.step().await;
             let Some(volume) = open_volume(VolumeId(id.0)).filter(|it| offers(target, it)) else { continue };
-            let (sockets, project) = (&mut wanted[reactor_of(volume)], project_of(volume));
+            let sockets = &mut wanted[reactor_of(volume)];
+            let project = project_of(volume);
             for &host in &hosts {
                 pacer.step().await;
                 let path = vhost_socket_path(directory, host.name.as_str(), id.0);

@@ -114,7 +114,8 @@ impl<P: Platform> Groups<P> {
     /// Moves this node's groups to their other replica nodes, so that hosts need not wait for its lease to end.
     /// Returns after 10 s at the latest, and at once without a quorum.
     pub async fn evacuate(&self) {
-        let (env, control) = (&self.host.env, &self.host.control);
+        let env = &self.host.env;
+        let control = &self.host.control;
         control.ownership().announce_shutdown();
         let state = control.state();
         let groups: Vec<_> = state.log_groups().filter(|(_, group)| group.can_fail_over()).collect();

@@ -187,7 +187,8 @@ impl Tracker {
 impl<P: Platform> Groups<P> {
     /// Records the node that each owned group should follow. Never returns.
     pub(super) async fn follow_hosts(self: Rc<Self>, follow_after: Duration) {
-        let (env, control) = (&self.host.env, &self.host.control);
+        let env = &self.host.env;
+        let control = &self.host.control;
         let window = follow_after / STREAK_WINDOWS as u32;
         let operations_min = window.as_secs().max(OPERATIONS_MIN);
         let mut trackers = BTreeMap::<GroupId, Tracker>::new();

@@ -262,7 +262,9 @@ impl<P: Platform> Groups<P> {
     fn spawn(&self, id: GroupId) -> Rc<Task> {
         let task = Rc::new(Task::new(id));
         self.tasks.borrow_mut().insert(id, Rc::clone(&task));
-        let (host, tasks, running) = (Rc::clone(&self.host), Rc::clone(&self.tasks), Rc::clone(&task));
+        let host = Rc::clone(&self.host);
+        let tasks = Rc::clone(&self.tasks);
+        let running = Rc::clone(&task);
         self.host.env.spawn(async move {
             running.run(&host).await;
             tasks.borrow_mut().remove(&id);

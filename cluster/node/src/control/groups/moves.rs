@@ -91,7 +91,8 @@ impl<P: Platform> Moves<P> {
 
     /// Runs until `intent` has ended.
     async fn run(self: Rc<Self>, intent: u64, id: GroupId, epoch: u64, task: Rc<Task>) {
-        let (env, control) = (&self.host.env, &self.host.control);
+        let env = &self.host.env;
+        let control = &self.host.control;
         let close = async {
             if !task.is_open() {
                 self.advance(intent, id, Stage::Outdated).await;

@@ -117,12 +117,15 @@ impl Standing {
 impl<P: Platform> Groups<P> {
     /// Publishes the node's fitness, and resigns if necessary. Never returns.
     pub(super) async fn watch_fitness(self: Rc<Self>, routes: Routes) {
-        let (env, control, reactors) = (&self.host.env, &self.host.control, &self.host.reactors);
+        let env = &self.host.env;
+        let control = &self.host.control;
+        let reactors = &self.host.reactors;
         let mut standing = Standing::default();
         let mut pings = vec![(None, Silence::default()); reactors.count().into()];
         // The ticks until the next decision, after one against a resignation.
         let mut cooldown = 0_u32;
-        let (mut cut_ticks, mut slow_ticks) = (0_u32, 0_u32);
+        let mut cut_ticks = 0_u32;
+        let mut slow_ticks = 0_u32;
         loop {
             // A single node has no successor, and should not wake up while it is idle.
             if !has_peers(&control.state()) {
@@ -190,7 +193,8 @@ impl<P: Platform> Groups<P> {
                 standing.serve();
             }
             // A node that is due to resign has just decided, or does so again within a second.
-            let (has_resigned, has_no_successor) = (standing.has_resigned, is_due && !standing.has_resigned);
+            let has_resigned = standing.has_resigned;
+            let has_no_successor = is_due && !standing.has_resigned;
             control.set_fitness(Fitness { problem, is_hung, has_resigned, has_no_successor });
         }
     }
@@ -221,7 +225,8 @@ impl<P: Platform> Groups<P> {
     /// not answer may be overloaded like this one, unless the fault `may_be_links` of this node.
     async fn are_others_better_placed(&self, cooldown: &mut u32, may_be_links: bool) -> bool {
         *cooldown = TICKS_PER_SECOND;
-        let (env, control) = (&self.host.env, &self.host.control);
+        let env = &self.host.env;
+        let control = &self.host.control;
         let peers = live_peers(&control.state());
         let answers = join(peers.iter().map(|node| within(env, PROBE_TIMEOUT, control.is_fit(*node)))).await;
         let fit = peers.iter().zip(answers).filter(|(_, is_fit)| is_fit.flatten().unwrap_or(may_be_links));

@@ -160,7 +160,8 @@ struct Handover {
 impl<P: Platform> Groups<P> {
     /// Hands over stalled groups. Never returns.
     pub(super) async fn watch_stalls(self: Rc<Self>) {
-        let (env, control) = (&self.host.env, &self.host.control);
+        let env = &self.host.env;
+        let control = &self.host.control;
         let (mut history, mut streaks) = (BTreeMap::<GroupId, Handovers>::new(), Streaks::default());
         let (mut pending, mut blocked_polls) = (BTreeMap::<GroupId, Handover>::new(), 0_u32);
         loop {
@@ -173,7 +174,8 @@ impl<P: Platform> Groups<P> {
             env.sleep_until(env.now().plus(POLL_INTERVAL)).await;
             let has_choice = !self.tasks.borrow().is_empty();
             let progress = if has_choice { self.host.reactors.take_progress().await } else { Vec::new() };
-            let (state, now) = (control.state(), env.now());
+            let state = control.state();
+            let now = env.now();
             history.retain(|id, it| it.are_recent(now, checkpoint_of(&state, *id)));
             for (id, _) in pending.extract_if(.., |id, it| epoch_of(&state, *id) != Some(it.epoch)) {
                 let count = history.get(&id).map_or(0, |it| it.count).saturating_add(1);
@@ -219,7 +221,8 @@ impl<P: Platform> Groups<P> {
         streaks: &Streaks,
         handovers: impl Fn(GroupId) -> u32,
     ) -> BTreeSet<GroupId> {
-        let (tasks, now) = (self.tasks.borrow(), self.host.env.now());
+        let tasks = self.tasks.borrow();
+        let now = self.host.env.now();
         let closed = tasks.iter().filter_map(|(id, task)| {
             let (attempts, (name, group)) = (task.attempts(&self.host)?, state.catalog().group_by_id(*id)?);
             let size_bytes = match group.is_block_store() {
@@ -239,10 +242,12 @@ impl<P: Platform> Groups<P> {
     /// Submits the move of a group to its next owner, if it has one.
     fn hand_over(&self, state: &State, id: GroupId) -> Option<Handover> {
         let (name, group) = state.catalog().group_by_id(id)?;
-        let (to, task) = (next_owner(state, group)?, self.tasks.borrow().get(&id).cloned()?);
+        let to = next_owner(state, group)?;
+        let task = self.tasks.borrow().get(&id).cloned()?;
         let cause = if task.is_open() { "I/O is stuck" } else { "cannot open group" };
         tracing::warn!(group = %name, to = state.membership().node_name(to), "{cause}, handing the group over");
-        let (host, action) = (Rc::clone(&self.host), Action::MoveGroup { group: name.clone(), to });
+        let host = Rc::clone(&self.host);
+        let action = Action::MoveGroup { group: name.clone(), to };
         let has_ended = Rc::<Cell<bool>>::default();
         let handover = Handover { epoch: group.epoch, has_ended: Rc::clone(&has_ended) };
         task.set_stalled(true);

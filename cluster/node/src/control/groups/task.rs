@@ -176,7 +176,8 @@ impl<P: Platform> Host<P> {
     fn check_nodes(&self, id: GroupId) -> Result<(), DataFault> {
         let state = self.control.state();
         let Some((_, group)) = state.catalog().group_by_id(id) else { return Ok(()) };
-        let (needed, total) = (usize::from(group.policy.min_replicas), group.policy.replicas);
+        let needed = usize::from(group.policy.min_replicas);
+        let total = group.policy.replicas;
         let regular = group.layout.mask_of(|store| store.role == ashlar_state::StoreRole::Regular);
         let live = state.membership().live_stores(group) & regular;
         if live.count_ones() as usize >= needed || state.placer().find_spare(group, live, 0).is_some() {
@@ -329,7 +330,9 @@ impl Task {
     /// Runs until the group is closed and no longer belongs to this node. Must be called only once, because a
     /// cancelled call leaves the [`Lifecycle`] in an arbitrary phase.
     pub async fn run<P: Platform>(self: &Rc<Self>, host: &Host<P>) {
-        let (mut opening, mut delay, mut failing_since) = (None, RETRY_DELAY_MIN, None);
+        let mut opening = None;
+        let mut delay = RETRY_DELAY_MIN;
+        let mut failing_since = None;
         loop {
             let request = self.requested.get();
             let is_settled = self.reconcile(host, &mut opening).await;
@@ -362,7 +365,8 @@ impl Task {
 
     /// Makes one pass. Returns false if another is needed even without a change.
     async fn reconcile<P: Platform>(self: &Rc<Self>, host: &Host<P>, opening: &mut Option<Opening>) -> bool {
-        let (id, lanes) = (self.id, host.storage.lanes());
+        let id = self.id;
+        let lanes = host.storage.lanes();
         if let Some(open) = opening.as_ref()
             && self.cannot_reopen(host, open).await
         {
@@ -371,7 +375,8 @@ impl Task {
         if let Some(mode) = opening.as_ref().and_then(|open| self.close_mode(host, open))
             && let Some(open) = opening.take()
         {
-            let (epoch, failure) = (open.ownership.epoch, open.failure.borrow().clone());
+            let epoch = open.ownership.epoch;
+            let failure = open.failure.borrow().clone();
             let is_flapping = open.is_flapping(host.env.now())
                 && self.wanted(host).is_some_and(|it| it.0 == open.ownership);
             tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
@@ -396,7 +401,8 @@ impl Task {
                 return false;
             }
             tracing::info!(group = %describe(host, id), epoch = ownership.epoch, "opened group");
-            let (failure, opened_at) = (self.watch_lanes(host), host.env.now());
+            let failure = self.watch_lanes(host);
+            let opened_at = host.env.now();
             self.needs_clean_up.set(true);
             *opening = Some(Opening {
                 ownership,
@@ -475,7 +481,8 @@ impl Task {
     fn watch_lanes<P: Platform>(self: &Rc<Self>, host: &Host<P>) -> Rc<RefCell<Option<String>>> {
         let first = Rc::<RefCell<Option<String>>>::default();
         for failure in host.storage.lanes().failures(self.id) {
-            let (task, first) = (Rc::clone(self), Rc::downgrade(&first));
+            let task = Rc::clone(self);
+            let first = Rc::downgrade(&first);
             host.env.spawn(async move {
                 if let Some((failure, first)) = failure.await.zip(first.upgrade())
                     && first.borrow().is_none()
@@ -512,7 +519,8 @@ impl Opening {
             host.volumes.close(*deleted).await;
         }
         self.volumes = listed;
-        let (mut opened, mut is_complete) = (Vec::new(), true);
+        let mut opened = Vec::new();
+        let mut is_complete = true;
         for volume in state.catalog().volumes_of(name) {
             let result = match host.volumes.info(volume.id) {
                 None => host

@@ -65,9 +65,11 @@ pub(super) async fn check_cuts<P: Platform>(
             missing_since.clear();
         }
         let state = control.wait_for_state(|state| due_cuts(state).next().map(|_| state.clone())).await;
-        let (mut hanging, earlier) = (BTreeSet::new(), std::mem::take(&mut missing_since));
+        let mut hanging = BTreeSet::new();
+        let earlier = std::mem::take(&mut missing_since);
         for (epoch, lane, cut) in due_cuts(&state) {
-            let (node, key) = (cut.node, (lane, cut.node, cut.store, cut.epoch));
+            let node = cut.node;
+            let key = (lane, cut.node, cut.store, cut.epoch);
             if hanging.contains(&node) {
                 continue;
             }
@@ -78,8 +80,8 @@ pub(super) async fn check_cuts<P: Platform>(
             let may_expire =
                 is_in_service && group.is_some_and(|(_, group)| state.divergence(group).is_none());
             let since = earlier.get(&key).copied().filter(|_| may_expire).unwrap_or(env.now());
-            let (control, is_overdue) =
-                (control.clone(), grace.is_some_and(|it| env.now().since(since) >= it));
+            let control = control.clone();
+            let is_overdue = grace.is_some_and(|it| env.now().since(since) >= it);
             let check = async move |engine: &dyn DynEngine| {
                 engine.check_cut(control, epoch, lane, cut, is_overdue).await
             };
@@ -188,7 +190,8 @@ async fn restore_bases(
         for (base, origin) in
             bases.iter().filter(|(base, _)| open.number_of(EngineVolumeId(base.0)).is_none())
         {
-            let (from, to) = (EngineVolumeId(origin.volume.0), EngineVolumeId(base.0));
+            let from = EngineVolumeId(origin.volume.0);
+            let to = EngineVolumeId(base.0);
             match engine.lanes().create_base(lane.key, snapshot_number(origin.snapshot), from, to).await {
                 Ok(()) | Err(LaneError::NoSnapshot | LaneError::NoVolume) => {}
                 Err(error) => return Err(error.to_string()),

@@ -255,7 +255,8 @@ impl<P: Platform> CloneMonitor<P> {
             let is_cleanup = operation.is_cleaning_up();
             let has_parent = state.catalog().volumes()[&volume].parent.is_some();
             attempts.insert(id, Attempt { volume, is_cleanup, ended_at: None, snapshots: None });
-            let (this, group) = (Rc::clone(self), group.clone());
+            let this = Rc::clone(self);
+            let group = group.clone();
             self.env.spawn(async move {
                 let latest = group.snapshots.last_key_value().map_or(0, |(latest, _)| *latest);
                 let is_current =

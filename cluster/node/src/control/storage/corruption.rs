@@ -34,7 +34,8 @@ impl<K: Ord + Copy> Reported<K> {
 
 /// Polls the reactors until they stop. Wakes none while the cluster has no log-structured volume.
 pub(super) async fn watch<P: Platform>(env: P::Env, dispatcher: Rc<Dispatcher>, control: ControlHandle) {
-    let (mut groups, mut volumes) = (Reported(BTreeMap::new()), Reported(BTreeMap::new()));
+    let mut groups = Reported(BTreeMap::new());
+    let mut volumes = Reported(BTreeMap::new());
     // The number of corruptions in each group at its last report.
     let mut known = BTreeMap::<GroupId, u64>::new();
     loop {

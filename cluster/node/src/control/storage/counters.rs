@@ -29,7 +29,8 @@ struct Sample {
 
 impl Sample {
     async fn take(engine: &dyn DynEngine) -> Self {
-        let (lanes, now_ms) = (engine.lanes(), engine.wall_ms());
+        let lanes = engine.lanes();
+        let now_ms = engine.wall_ms();
         let ((scrubbed_bytes, corruptions), replication) = (lanes.scrub_totals(), lanes.replication().await);
         Self {
             scrubbed_bytes,

@@ -44,10 +44,12 @@ impl Describer {
     /// Follows the state. Never returns.
     pub async fn follow(self: Rc<Self>, clock: impl Clock, control: ControlHandle) {
         loop {
-            let (cursor, state) = (control.urgent_cursor(), control.state());
+            let cursor = control.urgent_cursor();
+            let state = control.state();
             let volumes = self.compare(&state).await;
             clock.sleep_until(clock.now().plus(PAUSE_PER_VOLUME * volumes)).await;
-            let (groups, volumes) = (state.catalog().groups(), state.catalog().volumes());
+            let groups = state.catalog().groups();
+            let volumes = state.catalog().volumes();
             let is_same = |it: &State| {
                 it.catalog().groups().is_clone_of(groups) && it.catalog().volumes().is_clone_of(volumes)
             };
@@ -58,7 +60,8 @@ impl Describer {
 
     /// Brings `current` up to `state`, and returns the number of volumes that it has described.
     async fn compare(&self, state: &State) -> u32 {
-        let (mut pacer, mut volumes) = (slices::pacer(), 0);
+        let mut pacer = slices::pacer();
+        let mut volumes = 0;
         for (name, group) in state.stored_groups() {
             pacer.step().await;
             let Some(description) = state.describe_group(name, group) else { continue };

@@ -269,7 +269,8 @@ impl<P: Platform> Devices<P> {
         disk: &P::OpenDisk,
         drop_newer: Option<bool>,
     ) -> Result<(Attachment, Option<Position>), DeviceFault> {
-        let (id, is_returning) = (device.id, drop_newer.is_none());
+        let id = device.id;
+        let is_returning = drop_newer.is_none();
         let is_resized = is_resized(device, disk);
         self.disks.register(id, disk);
         let open = async |history: Option<History>| {
@@ -303,7 +304,8 @@ impl<P: Platform> Devices<P> {
     /// Lets failed devices take writes if there are otherwise fewer devices than replicas. The cause, such as
     /// a full file system, may be gone; if not, the next write fails the device again.
     pub async fn enable_failed_if_needed(&self, state: &State) {
-        let (node, mut replicas) = (state.local_node(), BTreeMap::new());
+        let node = state.local_node();
+        let mut replicas = BTreeMap::new();
         for (_, group) in state.stored_groups() {
             let count = replicas.entry(group.class_on(node)).or_insert(1);
             *count = group.layout.regular_count(node).max(*count);
@@ -481,7 +483,8 @@ impl<P: Platform> Devices<P> {
 
     /// Opens a missing device and adds it to the pool.
     async fn rejoin(&self, device: &Device) -> Result<(), Reason> {
-        let (id, has_failed) = (device.id, device.state == DeviceState::Failed);
+        let id = device.id;
+        let has_failed = device.state == DeviceState::Failed;
         if self.is_hung(id) {
             return Err(Reason::new(ApiErrorKind::Unavailable, HUNG));
         }
@@ -602,8 +605,9 @@ impl<P: Platform> Devices<P> {
         // The controller's other namespaces may be pass-through volumes, which run on the pool's reactor.
         let mut required = disk.shares_controller().then_some(pool_reactor);
         loop {
-            let (driver, disk, task) =
-                (self.placement.borrow_mut().place(id, required), disk.clone(), task.clone());
+            let driver = self.placement.borrow_mut().place(id, required);
+            let disk = disk.clone();
+            let task = task.clone();
             let outcome =
                 self.dispatcher.on_engine(driver, async move |engine| -> std::io::Result<Option<T>> {
                     let devices = engine.devices();

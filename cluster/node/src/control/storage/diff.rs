@@ -28,7 +28,8 @@ async fn query_part(engine: &dyn DynEngine, part: GroupLane, query: &DiffQuery) 
     let lane = engine.lanes().lane(part.key).ok_or(LaneError::Closed)?;
     let volume = lane.number_of(VolumeId(query.volume.0)).ok_or(LaneError::NoVolume)?;
     let offset_bytes = part.part_bytes(query.offset_bytes);
-    let (from, to) = (snapshot_number(query.from), query.to.map(snapshot_number));
+    let from = snapshot_number(query.from);
+    let to = query.to.map(snapshot_number);
     let (ranges, next) = lane.diff(volume, from, to, offset_bytes / BLOCK_BYTES, query.extents_max).await?;
     Ok(page(&ranges, next, offset_bytes, query.extents_max))
 }
@@ -43,7 +44,8 @@ pub(super) fn page(
 ) -> Diff {
     let mut diff = Diff { next_offset_bytes: next_block.map(|block| block * BLOCK_BYTES), ..Diff::default() };
     for &(first, count) in ranges {
-        let (start, end) = (first * BLOCK_BYTES, (first + count) * BLOCK_BYTES);
+        let start = first * BLOCK_BYTES;
+        let end = (first + count) * BLOCK_BYTES;
         if end <= offset_bytes {
             continue;
         }

@@ -22,7 +22,8 @@ pub(super) fn reason(error: LaneError) -> Reason {
                 );
         }
         LaneError::ReservationRefused { what, bytes, bytes_max } => {
-            let (needed, available) = (Bytes::new(*bytes).rounded(), Bytes::new(*bytes_max).rounded());
+            let needed = Bytes::new(*bytes).rounded();
+            let available = Bytes::new(*bytes_max).rounded();
             let cause = format!(
                 "{needed} must be reserved {what}, but only {available} is available outside the compaction \
                  reserve"

@@ -272,7 +272,8 @@ impl Gauge {
 
     /// Records a measurement, and logs a change of the condition.
     fn update(&self, total_bytes: u64, free_bytes: u64) -> Space {
-        let (was_low, threshold_bytes) = (self.last.get().is_low, self.threshold_bytes(total_bytes));
+        let was_low = self.last.get().is_low;
+        let threshold_bytes = self.threshold_bytes(total_bytes);
         let is_low = free_bytes < if was_low { self.recovery_bytes(total_bytes) } else { threshold_bytes };
         match (was_low, is_low) {
             (false, true) => tracing::warn!(

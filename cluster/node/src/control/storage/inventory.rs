@@ -16,7 +16,8 @@ use crate::ownership;
 
 /// Returns a predicate for the chunks of a lane that belong to no store of this node.
 pub(super) fn unassigned(state: &State, key: LaneKey) -> impl Fn(ChunkId) -> bool + use<> {
-    let (group, node) = (state.catalog().group_of_lane(GroupId(key.0)), state.local_node());
+    let group = state.catalog().group_of_lane(GroupId(key.0));
+    let node = state.local_node();
     let [stores, shards] = group.map_or([0, 0], |(_, it)| it.layouts().map(|layout| layout.stores_on(node)));
     move |id| {
         let lacks = |mask: u64| mask.checked_shr(id.store_number.into()).is_none_or(|rest| rest & 1 == 0);

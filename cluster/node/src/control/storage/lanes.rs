@@ -137,7 +137,8 @@ impl<P: Platform> GroupLanes<P> {
         self.inventory.check_may_open(&group)?;
         self.inventory.check_unwritten(&group).await?;
         self.await_recorded(&self.control.state(), &group).await?;
-        let (policy, control) = (group.policy, self.control.clone());
+        let policy = group.policy;
+        let control = self.control.clone();
         let opened = self.dispatcher.on_group(id, async move |engine, lane| {
             let unwritten = unwritten_lane(&control.state(), &lane);
             match unwritten {
@@ -468,7 +469,8 @@ fn unwritten_lane(state: &State, lane: &GroupLane) -> Option<UnwrittenLane> {
 /// them, because an intent may still commit one.
 async fn delete_orphans(lane: &dyn DynLane, control: &ControlHandle, id: GroupId) -> Result<bool, LaneError> {
     // In this order, every object in the report has a pending intent or a final outcome in the state.
-    let (report, state) = (lane.report(), control.state());
+    let report = lane.report();
+    let state = control.state();
     let Some((name, group)) = state.catalog().group_by_id(id) else { return Ok(true) };
     let mut snapshots = report.snapshots;
     snapshots

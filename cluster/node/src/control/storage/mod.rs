@@ -136,7 +136,8 @@ impl<P: Platform> NodeStorage<P> {
     ) -> Rc<Self> {
         let env = platform.env().clone();
         let dispatcher = Rc::new(Dispatcher::new(reactors));
-        let (missing, inventory) = (MissingDevices::default(), SharedInventory::default());
+        let missing = MissingDevices::default();
+        let inventory = SharedInventory::default();
         let budget =
             RebuildBudget::new(settings.config.repair.bandwidth.map_or(0, ashlar_config::Bytes::get));
         let engine_setup = EngineSetup::new(
@@ -230,7 +231,8 @@ impl<P: Platform> NodeStorage<P> {
     /// A device that cannot be opened is reported as a fault, and the others are used. One that is ahead of `state`
     /// is used only with `drop_newer`.
     pub async fn start(&self, state: &State, drop_newer: bool) {
-        let (env, dispatcher) = (&self.env, &self.dispatcher);
+        let env = &self.env;
+        let dispatcher = &self.dispatcher;
         let monitor = DeviceMonitor::new(
             env.clone(),
             dispatcher.clone(),
@@ -240,9 +242,12 @@ impl<P: Platform> NodeStorage<P> {
         );
         env.spawn(monitor.run());
         env.spawn(self.disks.clone().sample_hardware(self.control.clone()));
-        let (devices, clock, timeout) = (self.devices.clone(), env.clone(), self.device_timeout);
+        let devices = self.devices.clone();
+        let clock = env.clone();
+        let timeout = self.device_timeout;
         env.spawn(async move { devices.watch_hangs(&clock, timeout).await });
-        let (lanes, rebuilder) = (self.lanes.clone(), self.rebuilder.clone());
+        let lanes = self.lanes.clone();
+        let rebuilder = self.rebuilder.clone();
         env.spawn(
             ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), lanes, rebuilder)
                 .run(),

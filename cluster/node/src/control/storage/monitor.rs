@@ -47,7 +47,8 @@ struct PoolStatus {
 
 impl PoolStatus {
     fn read(pool: &dyn DynPool, uses: &PoolUses) -> Self {
-        let (stores, pool) = (pool.devices(), pool.chunks());
+        let stores = pool.devices();
+        let pool = pool.chunks();
         let devices = stores.iter().map(|store| {
             let StoreStatus { size_bytes, failure, is_gone, restored_superblocks, .. } = store.status();
             let status = DeviceStatus {

@@ -151,7 +151,8 @@ impl LanePlacement {
     /// returned is outdated.
     pub fn take_remote_count_update(&mut self, reactor: ReactorId) -> Option<usize> {
         let load = &mut self.loads[usize::from(reactor.0)];
-        let (remote, published) = (self.reactor_of.len() - load.lanes, load.published_remote_lanes);
+        let remote = self.reactor_of.len() - load.lanes;
+        let published = load.published_remote_lanes;
         if remote.abs_diff(published) <= published / REMOTE_COUNT_TOLERANCE {
             return None;
         }

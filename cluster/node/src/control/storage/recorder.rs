@@ -214,7 +214,8 @@ impl<P: Platform> Recorder<P> {
         };
         loop {
             let Some(first) = self.take_snapshot().await else { return };
-            let (mut cursor, mut room_bytes) = (first.cursor, first.bytes.len().max(CHANGES_BYTES_MIN));
+            let mut cursor = first.cursor;
+            let mut room_bytes = first.bytes.len().max(CHANGES_BYTES_MIN);
             let mut is_written = write(&first, true).await;
             while is_written && room_bytes > 0 {
                 self.control.state_changed(cursor, false).await;

@@ -181,8 +181,8 @@ impl LaneStatus {
             add_space(&mut live.volumes, VolumeId(volume.id.0), volume_space(volume, shared, lane));
         }
         let sum = |field: fn(&VolumeReport) -> u64| lane.volumes.iter().map(field).sum::<u64>();
-        let (logical_bytes, stored_bytes) =
-            (sum(|volume| volume.mapped_bytes), sum(|volume| volume.stored_bytes));
+        let logical_bytes = sum(|volume| volume.mapped_bytes);
+        let stored_bytes = sum(|volume| volume.stored_bytes);
         let deduplicated_bytes = sum(|volume| volume.deduplicated_bytes).min(logical_bytes);
         // The counters are inexact between checkpoints. Each term is capped so that they still add up.
         let compressed_bytes = stored_bytes.min(logical_bytes - deduplicated_bytes);

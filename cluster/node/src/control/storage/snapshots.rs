@@ -85,7 +85,8 @@ impl<P: Platform> Snapshots<P> {
 
     /// Returns true if a group is importing, or a write of an import has outlived it.
     fn has_import(&self, group: GroupId) -> bool {
-        let (state, claims) = (self.control.state(), self.dispatcher.reactors().claims());
+        let state = self.control.state();
+        let claims = self.dispatcher.reactors().claims();
         state.catalog().group_by_id(group).is_some_and(|(name, _)| {
             state.imports().get(name).is_some()
                 || state.catalog().volumes_of(name).any(|it| claims.imports(VolumeId(it.id.0)) > 0)
@@ -95,7 +96,8 @@ impl<P: Platform> Snapshots<P> {
     /// Waits for the writes of detached hosts and of imports. One that waits for a lock, a parent or a block store
     /// would otherwise change the restored volume.
     async fn drain_writers(&self, group: GroupId) -> Result<(), Reason> {
-        let (state, reactors) = (self.control.state(), self.dispatcher.reactors());
+        let state = self.control.state();
+        let reactors = self.dispatcher.reactors();
         let volumes = state
             .catalog()
             .group_by_id(group)

@@ -49,9 +49,11 @@ struct Piece {
 
 /// Splits `extents` into pieces, in order.
 fn split(extents: &[ExtentView], stripes: Stripes) -> Vec<Piece> {
-    let (mut pieces, mut data_offset) = (Vec::new(), 0);
+    let mut pieces = Vec::new();
+    let mut data_offset = 0;
     for extent in extents {
-        let (mut at, end) = (extent.offset_bytes, extent.offset_bytes + extent.length_bytes);
+        let mut at = extent.offset_bytes;
+        let end = extent.offset_bytes + extent.length_bytes;
         while at < end {
             let ((lane, start), len) = (stripes.locate(at), (PIECE_BYTES - at % PIECE_BYTES).min(end - at));
             pieces.push(Piece { lane, range: ByteRange { start, len }, data_offset });
@@ -102,7 +104,8 @@ impl<P: Platform> LaneTransfers<P> {
 
     /// Returns the striping of an open group. A call to the lanes of any other group would place them.
     fn stripes(&self, id: GroupId) -> Result<Stripes, Reason> {
-        let (state, placement) = (self.control.state(), self.dispatcher.placement());
+        let state = self.control.state();
+        let placement = self.dispatcher.placement();
         let (_, group) = state.catalog().group_by_id(id).ok_or_else(not_open)?;
         let lanes = usize::from(group.policy.lanes);
         let is_placed = placement.lanes(id).len() == lanes
@@ -147,7 +150,8 @@ impl<P: Platform> Transfers for LaneTransfers<P> {
     fn write(&self, group: GroupId, write: ImportWrite) -> LocalBoxFuture<'_, Result<(), Reason>> {
         Box::pin(async move {
             self.admit(group, &write).await?;
-            let (reactors, volume) = (self.dispatcher.reactors(), VolumeId(write.volume.0));
+            let reactors = self.dispatcher.reactors();
+            let volume = VolumeId(write.volume.0);
             // This precedes the claim, because a gate may be waiting for the claims.
             reactors.drain_gates(&[volume]).await;
             // The claim precedes the check, so whatever follows the end of the session finds the claim.
@@ -190,7 +194,8 @@ async fn changes_of_part(
     query: ChangesQuery,
 ) -> Result<Diff, LaneError> {
     let (lane, volume) = find_volume(engine, part, query.volume)?;
-    let (from, to) = (query.from.map(snapshot_number), snapshot_number(query.to));
+    let from = query.from.map(snapshot_number);
+    let to = snapshot_number(query.to);
     let offset_bytes = part.part_bytes(query.offset_bytes);
     let (ranges, next) =
         lane.snapshot_changes(volume, from, to, offset_bytes / BLOCK_BYTES, query.extents_max).await?;

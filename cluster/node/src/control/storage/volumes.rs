@@ -51,7 +51,9 @@ impl LogVolumes {
     }
 
     async fn create_parts(&self, new: LogVolume) -> Result<(), Reason> {
-        let (group, volume, is_thick) = (new.group, VolumeId(new.volume.0), new.thick);
+        let group = new.group;
+        let volume = VolumeId(new.volume.0);
+        let is_thick = new.thick;
         let results =
             self.dispatcher.on_group(group, async move |engine, lane| create_part(engine, lane, &new).await);
         self.undo_if_partial(group, volume, results.await?).await?;
@@ -63,8 +65,10 @@ impl LogVolumes {
 
     /// Creates a clone within the group of its snapshot.
     pub async fn create_clone(&self, new: LogClone) -> Result<(), Reason> {
-        let (group, to) = (new.group, VolumeId(new.volume.0));
-        let (snapshot, from) = (snapshot_number(new.origin.snapshot), VolumeId(new.origin.volume.0));
+        let group = new.group;
+        let to = VolumeId(new.volume.0);
+        let snapshot = snapshot_number(new.origin.snapshot);
+        let from = VolumeId(new.origin.volume.0);
         let results = self.dispatcher.on_group(group, async move |engine, lane| {
             let lanes = engine.lanes();
             match new.is_base {
@@ -174,7 +178,9 @@ impl LogVolumes {
 }
 
 async fn create_part(engine: &dyn DynEngine, lane: GroupLane, new: &LogVolume) -> Result<(), Reason> {
-    let (lanes, id, size_bytes) = (engine.lanes(), VolumeId(new.volume.0), lane.part_bytes(new.size_bytes));
+    let lanes = engine.lanes();
+    let id = VolumeId(new.volume.0);
+    let size_bytes = lane.part_bytes(new.size_bytes);
     let compression = compression_of(new.policy.compression);
     if !new.is_first && !lanes.is_open(lane.key) {
         return Err(Reason::new(ApiErrorKind::Unavailable, "its group is offline; no data was changed")

@@ -130,7 +130,8 @@ impl<P: Platform> Volumes<P> {
 
     /// Checks that memory volume `id` can have `size_bytes`.
     fn check_memory(&self, id: VolumeId, size_bytes: u64) -> Result<(), Reason> {
-        let (open, in_memory) = (self.open.borrow(), self.in_memory.borrow());
+        let open = self.open.borrow();
+        let in_memory = self.in_memory.borrow();
         let others = in_memory.iter().filter(|other| **other != id).filter_map(|other| open.get(other));
         let used_bytes = others.map(OpenVolume::size_bytes).fold(0, u64::saturating_add);
         self.platform.check_memory_volume(size_bytes, used_bytes)
@@ -184,19 +185,21 @@ impl<P: Platform> Volumes<P> {
                 )
             }
             Backing::Memory => {
-                let (home, spec) = (self.next_home(), VolumeSpec::of(state, volume)?);
+                let home = self.next_home();
+                let spec = VolumeSpec::of(state, volume)?;
                 // The node may have less memory than when the volume was created.
                 self.check_memory(spec.id, spec.size_bytes)
                     .map_err(|reason| DataFaultKind::NoMemory.because(reason.cause))?;
                 (home, self.reactors.run(home, move |it| it.volumes().open_memory(&spec)).await??)
             }
             Backing::Image { path } => {
-                let (disk, spec) =
-                    (self.images.open(state, volume, path).await?, VolumeSpec::of(state, volume)?);
+                let disk = self.images.open(state, volume, path).await?;
+                let spec = VolumeSpec::of(state, volume)?;
                 // One reactor drives an NVMe controller, and its other namespaces may be pool devices.
                 let is_vfio = disk.backend().backend == DeviceBackend::Vfio;
                 let home = if is_vfio { self.storage.device_reactor() } else { self.next_home() };
-                let (attached, timeout) = (disk.clone(), self.image_timeout);
+                let attached = disk.clone();
+                let timeout = self.image_timeout;
                 let info = self
                     .reactors
                     .run(home, move |it| it.volumes().open_image(&spec, AnyDisk::new(attached), timeout))
@@ -393,7 +396,8 @@ impl<P: Platform> Volumes<P> {
 
     /// Reports hot-removed disks of pass-through volumes to the control plane, for as long as the node runs.
     pub async fn watch_images(self: Rc<Self>, control: ControlHandle) {
-        let (env, mut backoff) = (self.platform.env(), Backoff::default());
+        let env = self.platform.env();
+        let mut backoff = Backoff::default();
         loop {
             env.sleep_until(P::next_poll(env.now(), POLL_INTERVAL)).await;
             let mut lost = self.images.unrecorded_failures(&control.state());

@@ -92,7 +92,8 @@ impl<E: Env> ControlCoordinator<E> {
         lane: LaneId,
         attempt: impl AsyncFn(&ControlHandle, u64) -> Result<T, ApiError> + 'static,
     ) -> Commit<T> {
-        let (this, deadline) = (self.clone(), self.env.now().plus(COMMIT_TIMEOUT));
+        let this = self.clone();
+        let deadline = self.env.now().plus(COMMIT_TIMEOUT);
         Box::pin(async move {
             let Self { env, control, group_epoch, .. } = &this;
             // The lane must close promptly, so that the group can be opened under its next epoch.
@@ -213,7 +214,8 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
             return Box::pin(std::future::ready(Ok(())));
         }
         let Cut { epoch: Epoch(epoch), segment: SegmentId(segment), length, sequence } = cut;
-        let (replicas, in_use) = (unseen.0, in_use.0);
+        let replicas = unseen.0;
+        let in_use = in_use.0;
         self.submit(lane, LaneUpdate::Cut { epoch, replicas, in_use, segment, length, sequence })
     }
 

@@ -82,7 +82,8 @@ impl<P: Platform> DrivenDevices<P> {
     /// Attaches the disk of device `id` to this reactor, and watches it for hangs. It must not be among the
     /// [`Self::hung_devices`] of any reactor.
     pub fn attach(&self, disk: P::OpenDisk, id: Uuid) -> std::io::Result<DeviceDisk<P>> {
-        let (disk, watch) = (disk.attach(&self.env)?, HangWatch::new(self.env.clone()));
+        let disk = disk.attach(&self.env)?;
+        let watch = HangWatch::new(self.env.clone());
         watch.measure(self.env.clone(), &self.counters);
         self.watches.borrow_mut().insert(id, Rc::clone(&watch));
         Ok(WatchedDisk::new(disk, &watch))
@@ -274,7 +275,8 @@ impl<P: Platform> DrivenDevices<P> {
         if !claim.proves(device) {
             return Err(claim.describe_imitation());
         }
-        let (slots, headers_read) = (store.info().slots, store.headers_read());
+        let slots = store.info().slots;
+        let headers_read = store.headers_read();
         tracing::info!(device = %device.id, slots, headers_read, "loaded the slot table");
         let (area, position) = self.open_area(&store).await?;
         let is_ahead = position.zip(history).is_some_and(|(position, history)| !history.includes(&position));

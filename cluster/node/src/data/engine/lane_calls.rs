@@ -113,7 +113,8 @@ struct Role {
 
 impl Role {
     fn of(state: &State, lane: LaneKey) -> Self {
-        let (catalog, id) = (state.catalog(), GroupId(lane.0));
+        let catalog = state.catalog();
+        let id = GroupId(lane.0);
         let participation = catalog.group_of_lane(id).and_then(|(name, group)| {
             let (_, store) = catalog.block_store_of(name)?;
             Some(Participation { store: LaneKey(store.id.0), may_share: store.is_as_redundant_as(group) })
@@ -189,7 +190,8 @@ impl<P: Platform> LaneCalls<P> {
 
     /// Returns the role of `lane` in a recent control state.
     fn role_of(&self, lane: LaneKey) -> Role {
-        let (recent, now) = (&mut *self.0.recent.borrow_mut(), self.0.env.now());
+        let recent = &mut *self.0.recent.borrow_mut();
+        let now = self.0.env.now();
         if now >= recent.expiry {
             recent.expiry = now.plus(STATE_AGE_MAX);
             let state = self.0.control.state();
@@ -236,7 +238,8 @@ impl<P: Platform> LaneCalls<P> {
         reply_bytes_max: usize,
     ) -> Result<Buf, CallError> {
         let client = self.client(node).ok_or(CallError::Unavailable)?;
-        let (args, deadline) = (key.0.to_le_bytes(), self.0.env.now().plus(CALL_TIMEOUT));
+        let args = key.0.to_le_bytes();
+        let deadline = self.0.env.now().plus(CALL_TIMEOUT);
         let service = SERVICES[service_index(&request)];
         let request = Outgoing { service, args: &args, payload: &[request], deadline };
         let reply = client.call(request, ReplySpace::UpTo(reply_bytes_max.max(CAUSE_BYTES_MAX))).await;

@@ -92,8 +92,8 @@ impl EngineSetup {
         config.scrub_period = settings.config.scrub.period;
         config.log.latency_floor = SLOW_DEVICE_LATENCY;
         config.log.response_timeout = SLOW_DEVICE_LATENCY;
-        let (slot_bytes, warn_below_percent) =
-            (settings.slot_bytes, settings.config.space.warn_below_percent);
+        let slot_bytes = settings.slot_bytes;
+        let warn_below_percent = settings.config.space.warn_below_percent;
         Self {
             device_reactor,
             config,
@@ -149,7 +149,8 @@ impl<P: Platform> Engine<P> {
             ..StorageCounters::default()
         });
         let pool = (mesh.local_id() == device_reactor).then(|| {
-            let (pool, source) = (Pool::with_driver(Rc::clone(&driver), Uuid::nil()), inventory.clone());
+            let pool = Pool::with_driver(Rc::clone(&driver), Uuid::nil());
+            let source = inventory.clone();
             pool.set_inventory_source(move || source.known());
             let server = peers::start_server(env, pool.clone(), control.clone(), config.log.planted);
             DevicePool::<P>::new(env.clone(), pool, server, warn_below_percent)
@@ -167,7 +168,9 @@ impl<P: Platform> Engine<P> {
                 Puller { env: env.clone(), driver: Rc::clone(&driver), pools: clients.clone(), budget };
             let pulls = endpoint.clone();
             env.spawn(async move { ashlar_chunk_service::serve_pulls(&pulls, &puller).await });
-            let (own_env, driver, counters) = (env.clone(), Rc::clone(&driver), Arc::clone(&counters));
+            let own_env = env.clone();
+            let driver = Rc::clone(&driver);
+            let counters = Arc::clone(&counters);
             env.spawn(async move {
                 ashlar_chunk_service::serve(&own_env, &endpoint, &driver, &counters.replica_requests).await;
             });

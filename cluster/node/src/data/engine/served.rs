@@ -58,7 +58,8 @@ impl<P: Platform> ServedDisks<P> {
         })?;
         let shared = Rc::new(RefCell::new(current));
         let disk = NodeDisk::Log(Rc::clone(&shared));
-        let (stored_bytes, expected_bytes) = (disk.info().size_bytes, spec.size_bytes);
+        let stored_bytes = disk.info().size_bytes;
+        let expected_bytes = spec.size_bytes;
         if stored_bytes != expected_bytes {
             if !may_resize {
                 return Err(format!(

@@ -41,7 +41,9 @@ impl SharedSpace {
             return;
         }
         self.0.next_refresh.set(Some(Instant::FAR_FUTURE));
-        let (cache, clock, lanes) = (Rc::clone(&self.0), env.clone(), lanes.clone());
+        let cache = Rc::clone(&self.0);
+        let clock = env.clone();
+        let lanes = lanes.clone();
         env.spawn(async move {
             let started = clock.now();
             let mut measured = BTreeMap::new();

@@ -48,7 +48,9 @@ impl<E: Env> ControlCoordinator<E> {
     /// Compares the node of `cut` with it, and commits a final outcome. If a device is missing and the cut `is_overdue`, commits
     /// which chunks were read. Returns true if a device is missing, or `None` after a timeout.
     pub async fn check_cut(self, lane: GroupId, cut: LaneCut, is_overdue: bool) -> Option<bool> {
-        let (lane, node, epoch) = (lane_of(LaneKey(lane.0)), cut.node, cut.epoch);
+        let lane = lane_of(LaneKey(lane.0));
+        let node = cut.node;
+        let epoch = cut.epoch;
         let check = async {
             let Ok(Comparison::Incomplete { examined }) = self.compare(lane, &cut).await else {
                 return false;
@@ -72,7 +74,8 @@ impl<E: Env> ControlCoordinator<E> {
 
     /// Implements [`Coordinator::read_unseen`](ashlar_engine::log::Coordinator::read_unseen).
     pub(super) async fn read_store(self, lane: LaneId, store_number: u8) -> Result<(), CommitError> {
-        let (state, id) = (self.control.state(), GroupId(lane.key.0));
+        let state = self.control.state();
+        let id = GroupId(lane.key.0);
         let Some((_, group)) = state.catalog().group_of_lane(id) else { return Ok(()) };
         let Some(store) = group.layout.store(store_number) else { return Ok(()) };
         // A node may have left the group since its cut, and rejoined with another store.

@@ -68,7 +68,8 @@ impl<P: Platform> Verifier<P> {
         state: &State,
     ) -> Result<Vec<LaneKey>, String> {
         let check = self.checks.borrow().get(&operation).cloned().unwrap_or_default();
-        let (mut verified, mut done_bytes) = (Vec::new(), 0);
+        let mut verified = Vec::new();
+        let mut done_bytes = 0;
         for key in self.select(only) {
             if !self.lanes.is_open(key) {
                 continue;

@@ -259,7 +259,8 @@ impl Node {
             iscsi_addresses: change.iscsi_addresses.unwrap_or(iscsi_addresses),
             portal_tags: change.portal_tags.unwrap_or(portal_tags),
         };
-        let (name, public_key) = (change.name.unwrap_or(self.name), change.public_key.or(self.public_key));
+        let name = change.name.unwrap_or(self.name);
+        let public_key = change.public_key.or(self.public_key);
         Self { name, public_key, profile, ..self }
     }
 }

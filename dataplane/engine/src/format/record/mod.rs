@@ -390,14 +390,16 @@ pub fn decode_header(bytes: &[u8], key: TagKey) -> Result<Record<'_>, RecordErro
 
 /// Checks that `bytes` holds exactly `count` valid extents. Returns their payload length in bytes.
 fn check_extents(bytes: &[u8], count: u32) -> Result<usize, RecordError> {
-    let (mut at, mut payload) = (0, 0);
+    let mut at = 0;
+    let mut payload = 0;
     for _ in 0..count {
         let extent = bytes.get(at..at + EXTENT_BYTES).ok_or(RecordError::Extents)?;
         if extent[1..4] != [0; 3] {
             return Err(RecordError::Reserved(FIXED_BYTES + at + 1));
         }
         at += EXTENT_BYTES;
-        let (first, blocks) = (u64_at(extent, 8), u32_at(extent, 16));
+        let first = u64_at(extent, 8);
+        let blocks = u32_at(extent, 16);
         let range = RecordError::Range { first, count: blocks };
         let in_volume = is_range(first, blocks.into());
         if extent[0] != 4 && u32_at(extent, 20) != 0 {
@@ -536,12 +538,14 @@ impl<'a> Record<'a> {
     /// Calls `each` with every extent and the byte offset of its payload in the record. `checksums` is a
     /// reusable scratch buffer.
     pub fn for_each(&self, checksums: &mut Vec<BlockChecksum>, mut each: impl FnMut(Extent<'_>, usize)) {
-        let (mut at, mut payload_offset) = (0, self.payload_at());
+        let mut at = 0;
+        let mut payload_offset = self.payload_at();
         while at < self.extents.len() {
             let extent = &self.extents[at..at + EXTENT_BYTES];
             at += EXTENT_BYTES;
             let volume = u32_at(extent, 4);
-            let (first, count) = (u64_at(extent, 8), u32_at(extent, 16));
+            let first = u64_at(extent, 8);
+            let count = u32_at(extent, 16);
             match extent[0] {
                 1 => {
                     let end = at + count as usize * CHECKSUM_BYTES;
@@ -586,7 +590,8 @@ pub fn verify_payload(record: &Record<'_>, bytes: &[u8]) -> Result<(), RecordErr
         return Err(RecordError::Copy);
     }
     zero(copy.end, record.payload_at())?;
-    let (mut at, mut payload_offset) = (0, record.payload_at());
+    let mut at = 0;
+    let mut payload_offset = record.payload_at();
     while at < record.extents.len() {
         let extent = &record.extents[at..at + EXTENT_BYTES];
         at += EXTENT_BYTES;

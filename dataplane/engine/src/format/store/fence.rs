@@ -70,12 +70,15 @@ impl FencePage {
         reserved(&bytes[40..ENTRIES_AT])?;
         let mut entries = Vec::with_capacity(FENCE_PAGE_ENTRIES);
         for at in (ENTRIES_AT..PAGE).step_by(ENTRY_BYTES) {
-            let (key, epoch) = (u64_at(bytes, at), u64_at(bytes, at + 8));
+            let key = u64_at(bytes, at);
+            let epoch = u64_at(bytes, at + 8);
             valid(epoch > 0 || key == 0, "entry")?;
             let entry = FenceEntry { key: LaneKey(key), epoch: Epoch(epoch) };
             entries.push((epoch > 0).then_some(entry));
         }
-        let (device, page, sequence) = (uuid_at(bytes, 16), u32_at(bytes, 12), u64_at(bytes, 32));
+        let device = uuid_at(bytes, 16);
+        let page = u32_at(bytes, 12);
+        let sequence = u64_at(bytes, 32);
         Ok(Self { device, page, sequence, entries })
     }
 }

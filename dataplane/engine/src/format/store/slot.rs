@@ -120,7 +120,9 @@ impl SlotHeader {
             SEALED => Content::Sealed(LABEL.decode(bytes)?, seal_at(bytes, LENGTH_AT)?),
             _ => return Err(DecodeError::Field("state")),
         };
-        let (device, sequence, slot) = (uuid_at(bytes, 16), u64_at(bytes, 32), u32_at(bytes, 40));
+        let device = uuid_at(bytes, 16);
+        let sequence = u64_at(bytes, 32);
+        let slot = u32_at(bytes, 40);
         Ok(Self { device, slot, sequence, content })
     }
 }

@@ -96,7 +96,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// is empty unless the lane has several such copysets.
     #[must_use]
     pub fn copyset_counts(&self, kind: StoreKind) -> Vec<u64> {
-        let (summary, layout) = (self.0.census.current(), self.0.base.segments.layout());
+        let summary = self.0.census.current();
+        let layout = self.0.base.segments.layout();
         let (mut counts, copysets) = match (summary, kind) {
             (None, _) => return Vec::new(),
             (Some(summary), StoreKind::Replicas) => (summary.copyset_segments, layout.copysets.len()),
@@ -127,7 +128,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[must_use]
     #[doc(hidden)]
     pub fn open_stream_stores(&self) -> Vec<crate::ids::StoreSet> {
-        let (state, segments) = (self.0.base.state(), &self.0.base.segments);
+        let state = self.0.base.state();
+        let segments = &self.0.base.segments;
         let entries = state.table().after(None);
         let open = entries.filter(|(_, it)| it.kind != crate::ids::SegmentKind::Log && it.sealed.is_none());
         open.map(|(id, _)| segments.chunk_list(id).store_set()).collect()

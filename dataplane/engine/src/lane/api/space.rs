@@ -150,7 +150,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let member = state.snapshots().values().flat_map(|snapshot| snapshot.volumes.values());
         let trees =
             state.volumes().values().map(|volume| &volume.tree).chain(member.map(|member| &member.tree));
-        let (mut memory, mut seen) = (MapMemory::default(), BTreeSet::new());
+        let mut memory = MapMemory::default();
+        let mut seen = BTreeSet::new();
         trees.for_each(|tree| memory.add(tree.root(), tree.level(), &mut seen));
         MapMemory { translation_bytes: state.table().translation_bytes(), ..memory }
     }
@@ -160,17 +161,21 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[must_use]
     pub fn report(&self) -> LaneReport {
         let Components { base, census, reservation, scrubber, .. } = &*self.0;
-        let (segment_bytes, garbage) = (u64::from(base.segments.segment_bytes()), census.garbage());
+        let segment_bytes = u64::from(base.segments.segment_bytes());
+        let garbage = census.garbage();
         let chunks = base.segments.chunk_count() as u64;
         let segments = chunks.min(base.segments.count() as u64);
         let reclaimable_chunks =
             self.reclaimable_chunks(chunks, garbage) + garbage.stripe_bytes / segment_bytes;
-        let (shards, codes) = (base.segments.stripes().chunk_count() as u64, base.segments.stripes().codes());
+        let shards = base.segments.stripes().chunk_count() as u64;
+        let codes = base.segments.stripes().codes();
         let parity = shards.min(codes.iter().map(|(code, stripes)| code.parity() as u64 * stripes).sum());
         let state = base.state();
         let volumes = state.volumes().iter().map(|(&number, volume)| {
             let (mapped_bytes, stored_bytes) = volume.space.bytes();
-            let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);
+            let id = volume.id;
+            let size_bytes = volume.size_bytes;
+            let origin = volume.origin;
             let in_snapshot =
                 state.snapshots().values().any(|snapshot| snapshot.volumes.contains_key(&number));
             let may_share = in_snapshot || origin.is_some() || state.table().reflinks.len() > 0;

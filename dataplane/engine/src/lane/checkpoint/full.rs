@@ -231,7 +231,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         self.encoder.checkpoint_built();
         self.recorded_lists.set(self.base.segments.uncommitted().version());
         let open = self.unsealed_segments();
-        let (mut last, mut bytes) = (None, 0);
+        let mut last = None;
+        let mut bytes = 0;
         for at in 1.. {
             let entry = {
                 let mut state = self.base.state_mut();
@@ -303,7 +304,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
             let (mapped, stored, deduplicated) = at_barrier(member.map(|member| member.space));
             // The snapshot cannot have been reclaimed since the barrier: the same task does both.
             let origin = member.and_then(|member| member.origin);
-            let (volume, size_bytes) = (*volume, *size_bytes);
+            let volume = *volume;
+            let size_bytes = *size_bytes;
             SnapshotVolumeRecord {
                 volume,
                 size_bytes,
@@ -322,8 +324,11 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let volumes = frozen.volumes.iter().map(|volume| {
             let (mapped, stored, deduplicated) =
                 at_barrier(state.volumes().get(&volume.number).map(|volume| volume.space));
-            let (number, id, size_bytes) = (volume.number, volume.id, volume.size_bytes);
-            let (origin, root) = (volume.origin, root_of(&volume.tree));
+            let number = volume.number;
+            let id = volume.id;
+            let size_bytes = volume.size_bytes;
+            let origin = volume.origin;
+            let root = root_of(&volume.tree);
             VolumeRecord { number, id, size_bytes, origin, mapped, stored, deduplicated, root }
         });
         let discarded = frozen.discarded.iter().map(|(volume, floor, birth, tree)| DiscardedVersionRecord {

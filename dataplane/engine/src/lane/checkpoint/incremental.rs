@@ -101,7 +101,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
     pub(super) fn delta_bytes_max(&self) -> usize {
         let state = self.base.state();
         let mapped: i64 = state.volumes().values().map(|volume| volume.space.mapped.now()).sum();
-        let (mapped, fanout) = (mapped.max(0) as usize, state.shape().fanout());
+        let mapped = mapped.max(0) as usize;
+        let fanout = state.shape().fanout();
         let memory = self.budget.leaves_max() * fanout * size_of::<Entry>() / 2;
         let sparse_changes = memory / (CHANGED_LEAF_BYTES + Changes::CHANGE_BYTES);
         let dense_changes =
@@ -212,7 +213,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         let state = self.base.state();
         // Deltas omit readdressing. Only an interim checkpoint can follow it, and that frees no segment.
         let has_old_addresses = self.relocations.has_uncommitted_addresses();
-        let (mut segments, mut removed_segments) = (Vec::new(), Vec::new());
+        let mut segments = Vec::new();
+        let mut removed_segments = Vec::new();
         for (id, segment) in state.table().changed() {
             match segment {
                 // Record the base's live count: recovery accounts for the deltas when it applies them.

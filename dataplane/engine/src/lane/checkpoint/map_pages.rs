@@ -29,7 +29,8 @@ impl<E: Env, C: Chunks> Checkpointer<E, C> {
         tree: &Tree,
         stream: &mut Stream<C>,
     ) -> Result<(), LaneError> {
-        let (mut bytes, mut saved) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut saved = Vec::new();
         let levels = unsaved(tree);
         for parent in levels.get(1).into_iter().flatten() {
             let leaves = unsaved_leaves(tree.shape(), parent);

@@ -95,9 +95,11 @@ impl<E: Env, C: Chunks> Readdresser<E, C> {
             return Ok(());
         }
         // The leaves that change stay in the cache until the checkpoint has saved them.
-        let (mut left, mut changes_left) = (LEAVES_PER_PASS, (self.budget.leaves_max() / 4).max(4));
+        let mut left = LEAVES_PER_PASS;
+        let mut changes_left = (self.budget.leaves_max() / 4).max(4);
         let loads = || self.base.activity.get().targets_loaded();
-        let (mut wraps, loads_end) = (0, loads() + INDEXES_PER_PASS);
+        let mut wraps = 0;
+        let loads_end = loads() + INDEXES_PER_PASS;
         while left > 0 && changes_left > 0 && wraps < 2 && loads() < loads_end {
             let (from, first) = self.cursor.get();
             let next = self

@@ -147,7 +147,8 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
     /// Returns true if it emptied a victim. On failure, the relocations completed so far remain valid.
     async fn compact_all(&self, victims: &[SegmentId], streams: &mut Streams<C>) -> Result<bool, LaneError> {
         // The buffers are reused, because a segment is large and fresh memory is expensive.
-        let (mut victims, mut spare) = (victims.iter().copied(), Vec::new());
+        let mut victims = victims.iter().copied();
+        let mut spare = Vec::new();
         let mut next = self.read_next(&mut victims, Vec::new()).await?;
         let moved = next.is_some();
         while let Some(victim) = next {
@@ -206,7 +207,8 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
     /// Reads `victim` into `bytes` and returns its live items, with checksums verified. Skips the read if the
     /// segment has no live data.
     async fn read_live(&self, victim: SegmentId, bytes: &mut Vec<u8>) -> Result<Vec<Item>, LaneError> {
-        let (reading, liveness) = (self.throttle.work(READ_STEPS), self.throttle.work(LIVENESS_STEPS));
+        let reading = self.throttle.work(READ_STEPS);
+        let liveness = self.throttle.work(LIVENESS_STEPS);
         if self.base.state().table().live_in(victim) == 0 {
             return Ok(Vec::new());
         }
@@ -223,7 +225,8 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
     async fn relocate(&self, victim: &Victim, streams: &mut Streams<C>) -> Result<(), LaneError> {
         let (Victim { segment: victim, bytes, live }, work) = (victim, self.throttle.work(RELOCATION_STEPS));
         // The state of all stores takes longer to collect than an item takes to copy, so it is not asked for each item.
-        let (victim, slots) = (*victim, self.base.segments.slots());
+        let victim = *victim;
+        let slots = self.base.segments.slots();
         let mut stream_of_class = [None; RELOCATION_STREAMS_MAX];
         let mut moves: BTreeMap<SegmentId, Vec<Run>> = BTreeMap::new();
         for (at, item) in live.iter().enumerate() {
@@ -303,7 +306,9 @@ impl<E: Env, C: Chunks> Compactor<E, C> {
         sorted.sort_by_key(|item| (item.volume, item.block, item.address));
         let is_direct = self.base.state().table().get(victim).is_some_and(|segment| segment.live > 0);
         sorted.dedup_by(|next, last| !is_direct && next.address == last.address);
-        let (mut live, mut versions, count) = (Vec::new(), Versions::new(), self.maps.prefetch_items());
+        let mut live = Vec::new();
+        let mut versions = Versions::new();
+        let count = self.maps.prefetch_items();
         for (at, group) in sorted.chunks(count).enumerate() {
             work.reach(at * count, sorted.len());
             let uncertain: Vec<_> = {

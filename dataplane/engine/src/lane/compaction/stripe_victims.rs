@@ -54,7 +54,9 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
         victims: impl IntoIterator<Item = SegmentId>,
         count: usize,
     ) -> Vec<SegmentId> {
-        let (state, mut victims, mut chosen) = (self.base.state(), victims.into_iter(), Vec::new());
+        let state = self.base.state();
+        let mut victims = victims.into_iter();
+        let mut chosen = Vec::new();
         while chosen.len() < count
             && let Some(victim) = victims.next()
         {

@@ -85,7 +85,8 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
         let replicated = segments.iter().copied().filter(|id| self.base.segments.stripes().of(*id).is_none());
         let mut victims = Vec::new();
         self.score_victims(&replicated.collect::<Vec<_>>(), Victims::Emptiest, &mut victims);
-        let (state, mut garbage) = (self.base.state(), Garbage::default());
+        let state = self.base.state();
+        let mut garbage = Garbage::default();
         let capacity = i64::from(self.base.segments.segment_bytes()) / GRANULE_BYTES as i64;
         let reclaimable_bytes_of = |size: i64| (capacity - size) as u64 * GRANULE_BYTES as u64;
         garbage.replica_bytes = victims.iter().map(|(score, _)| reclaimable_bytes_of(-score as i64)).sum();
@@ -134,7 +135,8 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
         let by_score = |one: &(f64, SegmentId), other: &(f64, SegmentId)| {
             other.0.total_cmp(&one.0).then(one.1.cmp(&other.1))
         };
-        let (mut scored, kept) = (Vec::new(), CANDIDATES_MAX + 2 * self.base.config.victims_max);
+        let mut scored = Vec::new();
+        let kept = CANDIDATES_MAX + 2 * self.base.config.victims_max;
         for group in segments.chunks(SCORED_PER_YIELD) {
             self.score_victims(group, choice, &mut scored);
             if scored.len() > 2 * kept {

@@ -46,7 +46,9 @@ pub fn is_zero(data: &[u8]) -> bool {
 /// block at its first non-zero word.
 #[must_use]
 pub fn count_zero_blocks(data: &[u8]) -> (usize, usize) {
-    let (mut all, mut longest, mut row) = (0, 0, 0);
+    let mut all = 0;
+    let mut longest = 0;
+    let mut row = 0;
     for block in data.as_chunks::<BLOCK_BYTES>().0 {
         row = if is_zero(block) { row + 1 } else { 0 };
         all += usize::from(row > 0);

@@ -85,7 +85,9 @@ impl<E: Env, C: Chunks> Copier<E, C> {
             )
         };
         let source = sources.iter().min_by_key(cost).ok_or(CopyError::NotIntact)?;
-        let (route, source, target) = (route_from(source), &source.chunk, &target.chunk);
+        let route = route_from(source);
+        let source = &source.chunk;
+        let target = &target.chunk;
         *self.readers.borrow_mut().entry(route.0).or_default() += 1;
         let _reader = Reader(&self.readers, route.0);
         let may_pull = !target.is_local() && !self.is_unreachable(route);

@@ -60,7 +60,8 @@ pub(crate) async fn copy_chunk(
         }
         Verification::Checksum { value } => (None, Some(value)),
     };
-    let (mut checksum, mut previous) = ((reads_back || recorded.is_some()).then(DataChecksum::default), None);
+    let mut checksum = (reads_back || recorded.is_some()).then(DataChecksum::default);
+    let mut previous = None;
     for (offset, bytes) in pieces() {
         let (appended, piece) = join_two(append(previous.take()), read(offset, bytes)).await;
         appended?;

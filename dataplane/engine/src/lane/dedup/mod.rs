@@ -89,7 +89,8 @@ impl<E: Env, C: Chunks, D: Disk> DedupService<E, C, D> {
             return;
         }
         let Some((caller, volume)) = self.dedup.caller().zip(self.dedup.store_volume()) else { return };
-        let (disk, write_bytes_max) = (disk_of(volume), self.base.segments.segment_bytes() / 4);
+        let disk = disk_of(volume);
+        let write_bytes_max = self.base.segments.segment_bytes() / 4;
         let store = BlockStore::new(
             &self.base.env,
             self.base.id.key,

@@ -108,7 +108,8 @@ impl<E: Env, C: Chunks, D: Disk> DedupService<E, C, D> {
         let Some(tree) = self.base.state().version(volume, snapshot) else { return Ok((Vec::new(), None)) };
         let before = self.base.state().version(volume, Some(base));
         let before = before.unwrap_or_else(|| Tree::at_level(tree.shape(), 0, Entry::EMPTY));
-        let (mut runs, mut leaves) = (Vec::<(u64, u32)>::new(), 0);
+        let mut runs = Vec::<(u64, u32)>::new();
+        let mut leaves = 0;
         let mut visit = |visited: Visit<'_>| {
             let Visit::Leaf { this, .. } = visited else { return ControlFlow::Continue(()) };
             for block in this.iter().filter_map(|entry| entry.store_block()) {

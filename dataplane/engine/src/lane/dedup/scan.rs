@@ -45,7 +45,8 @@ impl<E: Env, C: Chunks, D: Disk> DedupService<E, C, D> {
             thin.next().map(|(number, volume)| (*number, volume.tree.clone()))
         };
         let Some((volume, tree)) = next else { return Ok(Reply::Scanned { next: None, replaced: 0 }) };
-        let (mut selected, mut leaves) = (Vec::new(), 0);
+        let mut selected = Vec::new();
+        let mut leaves = 0;
         let mut visit = |visited: Visit<'_>| {
             let Visit::Leaf { first, this, .. } = visited else { return ControlFlow::Continue(()) };
             let is_wanted = |(_, entry): &Selected| entry.is_local() && is_selected(entry.address().segment);
@@ -54,8 +55,8 @@ impl<E: Env, C: Chunks, D: Disk> DedupService<E, C, D> {
             let is_done = selected.len() >= STEP_BLOCKS || leaves >= STEP_LEAVES;
             if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        let (first, empty) =
-            (if volume == from.0 { from.1 } else { 0 }, Tree::at_level(tree.shape(), 0, Entry::EMPTY));
+        let first = if volume == from.0 { from.1 } else { 0 };
+        let empty = Tree::at_level(tree.shape(), 0, Entry::EMPTY);
         let end = self.maps.walk_from(first, volume, &tree, &empty, Birth::NONE, &mut visit).await;
         drop(tree);
         // An unreadable page is skipped. The operations that need it report the error.
@@ -90,7 +91,8 @@ impl<E: Env, C: Chunks, D: Disk> DedupService<E, C, D> {
                 _ => Err(CallError::invalid()),
             };
 
-        let (_grant, lane) = (self.dedup.begin_grant(), self.base.id.key);
+        let _grant = self.dedup.begin_grant();
+        let lane = self.base.id.key;
         let mut verdicts =
             ask(Request::Offer { lane, blocks: nonzero.iter().map(offered).collect() }, &nonzero).await?;
         verdicts.retain(|(at, _)| is_replaceable(*at));

@@ -50,8 +50,10 @@ impl Hints {
     pub fn note(&mut self, volume: VolumeNumber, mut blocks: Range<u64>) {
         while !blocks.is_empty() {
             let number = blocks.start >> self.shift;
-            let (first, end) = (number << self.shift, blocks.end.min((number + 1) << self.shift));
-            let (id, count) = ((volume, first), (end - blocks.start) as u32);
+            let first = number << self.shift;
+            let end = blocks.end.min((number + 1) << self.shift);
+            let id = (volume, first);
+            let count = (end - blocks.start) as u32;
             let tracked = &mut self.tracked[(number + u64::from(volume)) as usize % TRACKED_RANGES];
             let read = u128::MAX >> (u128::BITS - count) << (blocks.start - first);
             if tracked.id == id {

@@ -133,7 +133,8 @@ impl<E: Env, C: Chunks> Defragmenter<E, C> {
 
     async fn rewrite_and_pause(&self, range: RangeId, entries: &mut [Entry]) {
         let operations = || self.host_reads.get() + self.base.shared.changes.get();
-        let (began, before) = (self.base.env.now(), operations());
+        let began = self.base.env.now();
+        let before = operations();
         // A failure changes no contents, and the next scan asks again.
         let own = self.rewriter.rewrite(range, entries).await.unwrap_or(0) as u64;
         let took = self.base.env.now().since(began);
@@ -204,8 +205,11 @@ impl<E: Env, C: Chunks> Defragmenter<E, C> {
         }
         let config = self.base.config.defragmentation;
         let range_of = |block: u64| block & !(config.range_blocks - 1);
-        let (mut leaves, mut resume) = (0, None);
-        let (mut range, mut runs, mut run_end) = (0, 0, Address::LAST);
+        let mut leaves = 0;
+        let mut resume = None;
+        let mut range = 0;
+        let mut runs = 0;
+        let mut run_end = Address::LAST;
         let mut visit = |visited: Visit<'_>| {
             let Visit::Leaf { first, this, .. } = visited else { return ControlFlow::Continue(()) };
             leaves += 1;

@@ -137,7 +137,8 @@ impl<E: Env, C: Chunks> Rewriter<E, C> {
     /// Turns the `entries` into holes whose blocks have been overwritten or shared since they were selected.
     fn retain_unchanged(&self, (volume, first): RangeId, entries: &mut [Entry]) {
         let state = self.base.state();
-        let (found, floor) = (state.volumes().get(&volume), state.snapshot_floor(volume));
+        let found = state.volumes().get(&volume);
+        let floor = state.snapshot_floor(volume);
         for (block, entry) in (first..).zip(entries) {
             let is_current =
                 found.is_some_and(|it| block < blocks_of(it.size_bytes) && it.tree.find(block) == Ok(*entry));
@@ -172,7 +173,9 @@ fn operations((volume, mut first): RangeId, entries: &[Entry], mut stored: BufMu
         }
         packed += len;
     }
-    let (stored, mut start, mut operations) = (stored.freeze(), 0, Vec::new());
+    let stored = stored.freeze();
+    let mut start = 0;
+    let mut operations = Vec::new();
     for run in entries.chunk_by(|one, next| one.is_local() == next.is_local()) {
         let len = stored_bytes(run);
         if len > 0 {

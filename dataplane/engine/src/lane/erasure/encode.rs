@@ -84,7 +84,8 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
 
     /// Keeps the next attempts from failing like this one.
     fn pause_after(&self, attempt: &Attempt) {
-        let (stripes, used) = (self.base.segments.stripes(), attempt.stripe.available);
+        let stripes = self.base.segments.stripes();
+        let used = attempt.stripe.available;
         let lost = used.without(stripes.available_among(used));
         // In a pool with several stores, any of them may get the same device next.
         let paused = match attempt.failed.get().without(stripes.colocated()) {
@@ -103,7 +104,8 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         let capacity = i64::from(segments.segment_bytes()) / GRANULE_BYTES as i64;
         let live_min = (capacity * i64::from(self.base.config.encode_live_percent_min) / 100).max(1);
         let is_encodable = |id: &SegmentId| {
-            let (state, failures) = (self.base.state(), self.read_failures.borrow());
+            let state = self.base.state();
+            let failures = self.read_failures.borrow();
             let is_final = state.table().get(*id).is_some_and(|segment| match segment.kind {
                 SegmentKind::Log => segment.sealed.is_some() && *id < self.committer.replay_start(),
                 kind => segment.sealed.is_some() && kind == SegmentKind::Relocated,
@@ -231,7 +233,8 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
                 .map(|(chunk, piece)| chunk.append(self.base.epoch, offset, std::slice::from_ref(piece)));
             self.on_shards(attempt, appends).await.map(drop)
         };
-        let (encoder, mut checksums) = (code.encoder(), vec![DataChecksum::default(); code.shards()]);
+        let encoder = code.encoder();
+        let mut checksums = vec![DataChecksum::default(); code.shards()];
         let mut previous = (0, Vec::new());
         for offset in (0..length).step_by(self.base.shard_piece_bytes()) {
             let len = self.base.shard_piece_bytes().min((length - offset) as usize);
@@ -270,7 +273,8 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
         len: usize,
         pool: &BufPool,
     ) -> Option<BufMut> {
-        let (segments, segment) = (&self.base.segments, source.segment);
+        let segments = &self.base.segments;
+        let segment = source.segment;
         let stored = len.min(source.len.saturating_sub(offset) as usize);
         let mut piece = pool.alloc(len).await;
         if stored > 0 {

@@ -224,7 +224,8 @@ impl<E: Env, C: Chunks> Encoder<E, C> {
     /// Deletes the replicas of the segments whose stripes the committed checkpoint names, and the stripes of which it
     /// needs no source any more. `dead` are the segments that it has freed.
     pub(super) async fn free_encoded(&self, dead: &[SegmentId]) -> Result<(), LaneError> {
-        let (segments, encoded) = (&self.base.segments, self.recorded.take());
+        let segments = &self.base.segments;
+        let encoded = self.recorded.take();
         // Each store exchanges k replicas for at most one shard.
         self.space.add_reclaimed(encoded.len() as i64 * i64::from(segments.segment_bytes()) / 2);
         segments.stripes().free(dead, self.base.epoch, || segments.delete_timer()).await?;

@@ -107,7 +107,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
     /// Returns the shards that can be rebuilt now. Each ranks like a replica: by the number of failures that would
     /// destroy its stripe before it is written. Moves come last.
     pub(crate) async fn shards_to_rebuild(&self) -> Vec<(usize, ShardRef<C::Chunk>)> {
-        let (stripes, mut shards) = (self.base.segments.stripes(), Vec::new());
+        let stripes = self.base.segments.stripes();
+        let mut shards = Vec::new();
         let collect = |stripe: &Rc<Stripe<_>>| {
             let copies = (stripe.count(Shard::is_usable) + 1).saturating_sub(stripe.record().code.data());
             let (moving, lacking): (Vec<u8>, Vec<u8>) = stripe
@@ -211,7 +212,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         fill: impl AsyncFnOnce(&Replica<C::Chunk>) -> Result<bool, StoreError>,
     ) -> Result<Option<ChunkId>, LaneError> {
         let (segments, (stripe, index)) = (&self.base.segments, shard);
-        let (number, length) = (stripe.record().number, stripe.record().length);
+        let number = stripe.record().number;
+        let length = stripe.record().length;
         let claim =
             |at| Some((at, segments.stripes().claim(number, *index, at, self.base.new_creation(number)?)?));
         let Some((store_number, claim)) = self.target_of(shard).and_then(claim) else { return Ok(None) };
@@ -256,9 +258,11 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             self.give_up(stripe, stripe.shard(*index)?.id);
             return None;
         }
-        let (length, sector_bytes) = (stripe.record().length as usize, segments.align_bytes() as usize);
-        let (mut bytes, mut checksum, mut damaged_end) =
-            (Vec::with_capacity(length), DataChecksum::default(), 0);
+        let length = stripe.record().length as usize;
+        let sector_bytes = segments.align_bytes() as usize;
+        let mut bytes = Vec::with_capacity(length);
+        let mut checksum = DataChecksum::default();
+        let mut damaged_end = 0;
         while bytes.len() < length {
             let at = bytes.len();
             let len = if at < damaged_end { sector_bytes } else { self.base.shard_piece_bytes() };
@@ -295,10 +299,11 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         shard: &ShardRef<C::Chunk>,
         budget: &RebuildBudget,
     ) -> Option<Vec<u8>> {
-        let (stripe, record) = (&shard.0, shard.0.record());
+        let stripe = &shard.0;
+        let record = shard.0.record();
         let read = async || {
-            let (mut bytes, mut checksum) =
-                (Vec::with_capacity(record.length as usize), DataChecksum::default());
+            let mut bytes = Vec::with_capacity(record.length as usize);
+            let mut checksum = DataChecksum::default();
             while bytes.len() < record.length as usize {
                 let len = self.base.shard_piece_bytes().min(budget.piece_bytes());
                 let len = len.min(record.length as usize - bytes.len());
@@ -306,7 +311,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
                 // One source stands for all: the devices of their nodes share the load alike.
                 let source = once(shard.1).chain(stripe.indexes()).filter_map(|index| stripe.shard(index));
                 let device = source.filter(Shard::is_usable).find_map(|source| source.chunk.device());
-                let (buf, offset) = (heap_buffer(len).await, bytes.len() as u32);
+                let buf = heap_buffer(len).await;
+                let offset = bytes.len() as u32;
                 let read = async { self.base.segments.read_shard(shard, 0, offset, buf).await };
                 let piece = budget.paced(&self.base.env, (device, Direction::Read), len, read).await;
                 let piece = piece.ok().filter(|_| self.base.check().is_ok())?;
@@ -399,8 +405,8 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
             if self.base.check().is_err() {
                 return Err(StoreError::NotFound);
             }
-            let (len, began) =
-                (self.base.shard_piece_bytes().min((length - offset) as usize), self.base.env.now());
+            let len = self.base.shard_piece_bytes().min((length - offset) as usize);
+            let began = self.base.env.now();
             let piece = self.base.segments.with_timeout(chunk.read(offset, heap_buffer(len).await)).await?;
             checksum.update(&piece);
             pace(len, self.base.env.now().since(began)).await;

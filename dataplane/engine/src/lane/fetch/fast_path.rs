@@ -100,7 +100,9 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         };
         let mut checksums = SmallVec::<u32, { MAX_BYTES / BLOCK_BYTES }>::new();
         // The block that has ended a run begins the next one.
-        let (mut at, mut runs, mut ahead) = (0, 0, None);
+        let mut at = 0;
+        let mut runs = 0;
+        let mut ahead = None;
         while at < blocks.len() {
             let (entry, location) = ahead.take().or_else(|| look_up(at))?;
             if entry.is_zero() {
@@ -126,7 +128,8 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                 if checksums.len() < blocks.len() || !self.is_aligned(location) {
                     return None;
                 }
-                let (segment, offset) = (location.segment, offset(location));
+                let segment = location.segment;
+                let offset = offset(location);
                 let chunk = self.base.segments.first(segment)?;
                 let mut pooled = self.pools.checksums.take();
                 pooled.extend(checksums);

@@ -93,7 +93,8 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
         findings: &Rc<Findings<E, C>>,
         translator: &Rc<Translator<E, C>>,
     ) -> Self {
-        let (findings, translator) = (Rc::clone(findings), Rc::clone(translator));
+        let findings = Rc::clone(findings);
+        let translator = Rc::clone(translator);
         Self {
             base: Rc::clone(base),
             pools: Rc::clone(pools),
@@ -163,7 +164,8 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// hosts retry, and not a loss. Callers ask after every attempt, because the node may return during the last one.
     pub(super) fn may_be_intact_elsewhere(&self, entries: &[Entry]) -> bool {
         let state = self.base.state();
-        let (table, segments) = (state.table(), &self.base.segments);
+        let table = state.table();
+        let segments = &self.base.segments;
         // While the table is loading, the chunks of a device that has returned are not listed yet. The opening can rely on
         // the listings that it has just made. It must, or a damaged map page would pass for an outage in every attempt.
         let may_be_unlisted =
@@ -200,7 +202,8 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     }
 
     async fn read_page_from_any_source(&self, page: Entry) -> Result<BufMut, LaneError> {
-        let (mut last, mut is_outage) = (Fault::Checksum, false);
+        let mut last = Fault::Checksum;
+        let mut is_outage = false;
         let location = self.translator.locate(page.address()).await;
         let sources =
             location.as_ref().map_or(1, |location| self.base.segments.read_attempts(location.segment));
@@ -306,7 +309,8 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
                     None => break,
                 };
                 next = fragment.runs.end;
-                let (segments, counted) = (self.base.segments.clone(), Rc::clone(&self.fragments_in_flight));
+                let segments = self.base.segments.clone();
+                let counted = Rc::clone(&self.fragments_in_flight);
                 // A closed lane has no watchdog to end a direct read.
                 let may_bypass = !self.base.is_closed();
                 reads.insert_with(|| async move {
@@ -322,8 +326,8 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
             };
             for run in &mut runs[covered] {
                 let (entries, out) = run.select(entries, buf);
-                let (stored, zstd) =
-                    (&cover[run.start - from..run.end - from], &mut self.pools.zstd.borrow_mut());
+                let stored = &cover[run.start - from..run.end - from];
+                let zstd = &mut self.pools.zstd.borrow_mut();
                 run.is_done =
                     decode_blocks(entries, stored, out, form, zstd, seed, self.skips_checksums()).is_some();
             }
@@ -385,7 +389,8 @@ impl<E: Env, C: Chunks> Fetcher<E, C> {
     /// Groups the local `entries` into physically contiguous runs. Returns `None` if the location of one is not
     /// cached.
     fn contiguous_runs(&self, entries: &[Entry]) -> Option<PooledVec<Run>> {
-        let (state, mut runs) = (self.base.state(), self.runs.take());
+        let state = self.base.state();
+        let mut runs = self.runs.take();
         for (at, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.is_local()) {
             extend_runs(&mut runs, at, *entry, state.table().resolve(entry.address())?);
         }

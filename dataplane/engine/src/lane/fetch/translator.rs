@@ -62,7 +62,9 @@ impl<E: Env, C: Chunks> Translator<E, C> {
     }
 
     async fn load_and_locate(&self, address: Address) -> Result<Address, StoreError> {
-        let (source, mut tried, mut error) = (address.segment, Vec::new(), None);
+        let source = address.segment;
+        let mut tried = Vec::new();
+        let mut error = None;
         // The recovery meets the same error, and reports it.
         self.loader.load_entry(source).await.map_err(|_| GONE)?;
         loop {

@@ -97,7 +97,9 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
     }
 
     fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
-        let (lane, volume, len) = (&self.lane.0, self.volume, buf.len());
+        let lane = &self.lane.0;
+        let volume = self.volume;
+        let len = buf.len();
         if let Err(error) = self.check_readable(start, len as u64) {
             return MaybeReady::Ready(Some(Err(error)));
         }
@@ -137,7 +139,8 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
     }
 
     fn read_now(&self, start: u64, out: &mut [u8]) -> bool {
-        let (lane, len) = (&self.lane.0, out.len());
+        let lane = &self.lane.0;
+        let len = out.len();
         if !is_block_aligned(start, len) || self.check_readable(start, len as u64).is_err() {
             return false;
         }
@@ -155,7 +158,8 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
         data: Buf,
         _durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        let (lane, volume) = (Rc::clone(&self.lane.0), self.volume);
+        let lane = Rc::clone(&self.lane.0);
+        let volume = self.volume;
         let checked = self.check(start, data.len() as u64);
         let may_split = data.len() > atomic_bytes(self.block_bytes) as usize && lane.encoder.code().is_some();
         let write = || async move {
@@ -180,7 +184,9 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
             numbers.extend(first..end);
         }
         assert!(numbers.len() * BLOCK_BYTES == data.len(), "the ranges are as long as the data");
-        let (lane, volume, data) = (Rc::clone(&self.lane.0), self.volume, data.clone());
+        let lane = Rc::clone(&self.lane.0);
+        let volume = self.volume;
+        let data = data.clone();
         Some(Box::pin(async move {
             lane.base.check_owner().map_err(disk_error)?;
             let written = lane.writer.write_scattered(volume, numbers.into(), data).await;
@@ -250,7 +256,8 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
         from: ByteRange,
         to: u64,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        let (this, other) = (self.clone(), other.clone());
+        let this = self.clone();
+        let other = other.clone();
         async move {
             if !Rc::ptr_eq(&this.lane.0, &other.lane.0) {
                 return Err(DiskError::Unsupported);

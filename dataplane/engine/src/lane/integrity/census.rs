@@ -97,7 +97,9 @@ impl<E: Env, C: Chunks> Census<E, C> {
         rebuilder: &Rc<Rebuilder<E, C>>,
     ) -> Self {
         let (summaries, outdated, total, revision, sampled) = Default::default();
-        let (base, victims, rebuilder) = (Rc::clone(base), Rc::clone(victims), Rc::clone(rebuilder));
+        let base = Rc::clone(base);
+        let victims = Rc::clone(victims);
+        let rebuilder = Rc::clone(rebuilder);
         Self { base, victims, rebuilder, summaries, outdated, total, revision, sampled }
     }
 
@@ -106,7 +108,8 @@ impl<E: Env, C: Chunks> Census<E, C> {
         if !self.base.is_loaded() {
             return;
         }
-        let (mut visited, slice_items) = (0, self.base.segments.slice_items());
+        let mut visited = 0;
+        let slice_items = self.base.segments.slice_items();
         self.note_changes();
         // A store that keeps failing and returning must not keep the caller waiting.
         let mut left = 2 * self.summaries.borrow().len() + 1;
@@ -165,7 +168,8 @@ impl<E: Env, C: Chunks> Census<E, C> {
     /// Renews the summaries that follow the last sample.
     fn sample(&self) {
         self.note_changes();
-        let (mut visited, ranges) = (0, self.summaries.borrow().len());
+        let mut visited = 0;
+        let ranges = self.summaries.borrow().len();
         for _ in 0..ranges {
             let summaries = self.summaries.borrow();
             let next = summaries.range(slices::after(self.sampled.get())).chain(&*summaries).next();
@@ -185,8 +189,10 @@ impl<E: Env, C: Chunks> Census<E, C> {
 
     fn renew(&self, range: SegmentRange) -> usize {
         let segments = &self.base.segments;
-        let (registered, stripes) = (segments.in_range(range), segments.stripes().in_range(range));
-        let (mut summary, mut stored) = (Summary::default(), Vec::new());
+        let registered = segments.in_range(range);
+        let stripes = segments.stripes().in_range(range);
+        let mut summary = Summary::default();
+        let mut stored = Vec::new();
         let mut count = registered.len().max(stripes.len());
         for (id, segment) in self.base.state().table().in_range(range) {
             stored.extend(segment.has_chunks().then_some(id));
@@ -228,7 +234,8 @@ impl<E: Env, C: Chunks> Census<E, C> {
     /// Adds the state of the replicas of the registered segment `id` to `summary`.
     fn add_replicas(&self, summary: &mut Summary, id: SegmentId) {
         let segments = &self.base.segments;
-        let (healthy, copyset) = (segments.healthy_replicas(id), segments.copyset_of(id));
+        let healthy = segments.healthy_replicas(id);
+        let copyset = segments.copyset_of(id);
         if segments.has_several_copysets() {
             let copysets = &segments.layout().copysets;
             summary.copyset_segments.resize(copysets.len(), 0);

@@ -127,8 +127,10 @@ impl<E: Env, C: Chunks> Health<E, C> {
     /// Returns the replication status, as far as it is known without device I/O.
     pub(crate) fn replication_status(&self) -> ReplicationStatus {
         let segments = &self.base.segments;
-        let (wanted, known) = (segments.replica_count(), self.census.current());
-        let (is_known, summary) = (known.is_some(), known.unwrap_or_default());
+        let wanted = segments.replica_count();
+        let known = self.census.current();
+        let is_known = known.is_some();
+        let summary = known.unwrap_or_default();
         let absent = segments.absent().and(segments.regular());
         let live_bytes = self.base.state().live_bytes();
         let has_snapshots = !self.base.state().snapshots().is_empty();

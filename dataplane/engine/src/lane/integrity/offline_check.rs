@@ -179,7 +179,8 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
         counts.compare_shared(&state, &mut report);
         let mut counts = counts.granules;
         for (id, segment) in state.table().after(None) {
-            let (counted, found) = (segment.live, counts.remove(&id).unwrap_or(0));
+            let counted = segment.live;
+            let found = counts.remove(&id).unwrap_or(0);
             if counted != found {
                 report.miscounted.push((id, counted, found));
             }
@@ -201,7 +202,8 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
         for version in self.versions() {
             let recorded = self.base.state().space_of(version.volume, version.snapshot);
             let empty = Tree::at_level(version.tree.shape(), 0, Entry::EMPTY);
-            let (mut found, mut hasher) = ((0, 0, 0), FxHasher::default());
+            let mut found = (0, 0, 0);
+            let mut hasher = FxHasher::default();
             let on_difference = |difference| match difference {
                 Difference::Block { block, this } if !this.is_empty() => {
                     let deduplicated = i64::from(!this.is_local());
@@ -299,7 +301,8 @@ impl<E: Env, C: Chunks> OfflineChecker<E, C> {
             if self.fetcher.read_page(entry).await.is_err() {
                 let location = self.fetcher.locate(entry).await;
                 let location = location.map(|at| (at.segment, at.position * GRANULE_BYTES as u32));
-                let (volume, snapshot) = (*volume, *snapshot);
+                let volume = *volume;
+                let snapshot = *snapshot;
                 report.corrupt_blocks.push(CorruptBlock { volume, snapshot, block, location });
             }
         }

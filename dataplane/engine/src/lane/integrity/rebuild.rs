@@ -237,7 +237,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             let is_move = it.0.shard(it.1).is_some_and(|old| old.is_usable());
             (rank, if is_move { Work::ShardMove(it) } else { Work::Shard(it) })
         });
-        let (mut flows, mut total_bytes) = (Flows::new(), 0);
+        let mut flows = Flows::new();
+        let mut total_bytes = 0;
         for (at, (rank, work)) in replicas.chain(shards).enumerate() {
             let (target, stores, shard_stores) = match &work {
                 Work::Replica(MissingReplica { segment, store_number, .. }) => {
@@ -280,9 +281,11 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
             },
         });
         let streams = pass.budget.streams_of(queue).min(flow.work.len());
-        let (works, changed) = (RefCell::new(flow.work.into_iter()), WaitList::default());
+        let works = RefCell::new(flow.work.into_iter());
+        let changed = WaitList::default();
         // Streams that wait for a checkpoint do not count as busy. They may wait for long, and must not hold up other lanes.
-        let (is_outranked, busy_streams) = (Cell::new(true), Cell::new(0_usize));
+        let is_outranked = Cell::new(true);
+        let busy_streams = Cell::new(0_usize);
         let announce = async {
             loop {
                 changed.wait_until(|| busy_streams.get() > 0).await;
@@ -553,7 +556,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
 
     /// Moves the log off the leaving devices. That takes two rolls if its preallocated segment is on one.
     async fn roll_leaving_log(&self) {
-        let (segments, log) = (&self.base.segments, self.base.log());
+        let segments = &self.base.segments;
+        let log = self.base.log();
         let is_leaving = |id| {
             id >= log.segment()
                 && segments.kind(id) == Some(SegmentKind::Log)
@@ -578,7 +582,8 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
 
     /// Returns true if an open segment or a checkpoint segment would have better stores if it was created now.
     pub(super) fn has_under_replicated_stream(&self) -> bool {
-        let (segments, placeable) = (&self.base.segments, self.base.segments.placeable(StoreSet::EMPTY));
+        let segments = &self.base.segments;
+        let placeable = self.base.segments.placeable(StoreSet::EMPTY);
         self.open_segments().into_iter().any(|segment| {
             let staying = segments.healthy_replicas(segment).without(segments.leaving_replicas(segment));
             segments.is_improved_by(staying, placeable)
@@ -589,9 +594,11 @@ impl<E: Env, C: Chunks> Rebuilder<E, C> {
 
     /// Returns the work on replicas that is possible now, each item with its rank. Lower is more urgent.
     async fn to_rebuild(&self) -> Vec<(usize, Work<C::Chunk>)> {
-        let (segments, mut to_rebuild) = (&self.base.segments, Vec::new());
+        let segments = &self.base.segments;
+        let mut to_rebuild = Vec::new();
         let collect = |_: &Table, segment, entry: &Segment| {
-            let (kind, len) = (entry.kind, entry.sealed.filter(|_| entry.has_chunks())?);
+            let kind = entry.kind;
+            let len = entry.sealed.filter(|_| entry.has_chunks())?;
             let healthy = segments.healthy_replicas(segment);
             let mut replicas = segments.redundancy(healthy);
             for store_number in segments.missing_replicas(segment).iter() {

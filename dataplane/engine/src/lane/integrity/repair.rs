@@ -361,8 +361,8 @@ impl<E: Env, C: Chunks> Repair<E, C> {
             || !segments.copyset_of(segment).includes(segments.healthy_replicas(segment));
         match source {
             Source::Replica(verification, rank, budget) => {
-                let (target, sources) =
-                    (Replica { store_number, chunk: chunk.clone() }, segments.copy_sources(segment));
+                let target = Replica { store_number, chunk: chunk.clone() };
+                let sources = segments.copy_sources(segment);
                 let spec = CopySpec { length, verification, reads_back, rank };
                 self.copier.fill(&target, kind, &sources, spec, budget).await?;
             }

@@ -174,13 +174,16 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
 
     /// Completes the current pass, or performs a new one.
     pub(crate) async fn resume(&self, bytes_per_second: u64) {
-        let (env, first) = (&self.base.env, SegmentId(self.cursor().next));
+        let env = &self.base.env;
+        let first = SegmentId(self.cursor().next);
         if first.0 == 0 {
             self.set_cursor(ScrubCursor { started_ms: env.wall_ms(), ..self.cursor() });
         }
-        let (segments, stripes) = (self.to_scrub().await, self.base.segments.stripes().all().await);
+        let segments = self.to_scrub().await;
+        let stripes = self.base.segments.stripes().all().await;
         let mut items = Vec::with_capacity(segments.len() + stripes.len());
-        let (mut segments, mut stripes) = (segments.into_iter().peekable(), stripes.into_iter().peekable());
+        let mut segments = segments.into_iter().peekable();
+        let mut stripes = stripes.into_iter().peekable();
         let mut progress = ScrubProgress { running: true, ..ScrubProgress::default() };
         loop {
             let is_next =
@@ -307,8 +310,8 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
     async fn scrub_stripe(&self, stripe: &Rc<Stripe<C::Chunk>>, bytes_per_second: u64) {
         let device_pace = RefCell::default();
         let pace = async |len, took| self.pause(&device_pace, bytes_per_second, len, took).await;
-        let (segment, corrupt) =
-            (stripe.record().number, self.shards.verify_and_repair_stripe(stripe, pace).await);
+        let segment = stripe.record().number;
+        let corrupt = self.shards.verify_and_repair_stripe(stripe, pace).await;
         self.findings.retain_corruptions(|other| other != segment);
         corrupt.into_iter().for_each(|index| self.findings.record_corrupt_shard(segment, index));
         self.shards.restore_headers(stripe).await;
@@ -423,7 +426,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Verifies a log segment, record by record.
     async fn records(&self) -> Step<()> {
-        let (mut at, mut window) = (0, Window::default());
+        let mut at = 0;
+        let mut window = Window::default();
         while at < self.len {
             let mut need = FIXED_BYTES;
             let total = loop {
@@ -446,7 +450,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Verifies a batch segment, batch by batch.
     async fn batches(&self) -> Step<()> {
-        let (mut at, mut window) = (0, Window::default());
+        let mut at = 0;
+        let mut window = Window::default();
         while at < self.len {
             let first = self.read(at, HEADER_BYTES, &mut window).await?;
             let header = batch::decode_header(first, self.secret.at(at as u32)).ok_or(Stop::Corrupt)?.header;

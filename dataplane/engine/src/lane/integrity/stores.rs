@@ -73,14 +73,16 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     /// until the lane is closed or
     /// has failed.
     async fn watch_store(&self, store_number: u8) {
-        let (segments, store) = (&self.base.segments, StoreSet::single(store_number));
+        let segments = &self.base.segments;
+        let store = StoreSet::single(store_number);
         let interval = self.base.config.log.create_retry_interval;
         let sleep = |intervals: u32| self.base.sleep(interval * intervals);
         let is_unused = || {
             let log = self.base.log().store_set();
             segments.absent().with(segments.nearest_copyset(log).without(log)).contains(store_number)
         };
-        let (mut backoff, mut last_attempt) = (1, self.base.env.now());
+        let mut backoff = 1;
+        let mut last_attempt = self.base.env.now();
         while self.base.unless_stopped(self.sweep_until(store_number, is_unused)).await {
             if self.base.env.now().since(last_attempt) > interval * STABLE_INTERVALS {
                 backoff = 1;
@@ -113,8 +115,10 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     /// Adopts each new layout, starts [`Self::watch_store`] for each store, and moves the log when it has better stores. Runs
     /// until the lane is closed or has failed.
     pub(crate) async fn follow_layout(self: &Rc<Self>) {
-        let (segments, log) = (&self.base.segments, self.base.log());
-        let (mut watched, interval) = (StoreSet::EMPTY, self.base.config.log.create_retry_interval);
+        let segments = &self.base.segments;
+        let log = self.base.log();
+        let mut watched = StoreSet::EMPTY;
+        let interval = self.base.config.log.create_retry_interval;
         // A store that the log's copyset lacks is left to `watch_store`, which backs off if that store keeps failing.
         let must_move = || {
             let copyset = segments.nearest_copyset(log.store_set());
@@ -213,7 +217,8 @@ impl<E: Env, C: Chunks> StoreWatcher<E, C> {
     /// Fences and lists a store if it is absent but appears to be reachable. Returns true if that has taken
     /// it into use again.
     async fn fence_if_returned(&self, store_number: u8) -> bool {
-        let (segments, store) = (&self.base.segments, StoreSet::single(store_number));
+        let segments = &self.base.segments;
+        let store = StoreSet::single(store_number);
         if !segments.absent().contains(store_number) || !segments.store(store_number).can_hold(0) {
             return false;
         }

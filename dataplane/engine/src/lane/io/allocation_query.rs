@@ -66,7 +66,8 @@ fn overlay(mut own: Vec<DiskExtent>, inherited: &[DiskExtent], of_parent: &[Disk
         let from = of_parent.partition_point(|it| it.range.end() <= gap.range.start);
         let overlapping = of_parent[from..].iter().take_while(|it| it.range.start < gap.range.end());
         own.extend(overlapping.map(|it| {
-            let (start, end) = (it.range.start.max(gap.range.start), it.range.end().min(gap.range.end()));
+            let start = it.range.start.max(gap.range.start);
+            let end = it.range.end().min(gap.range.end());
             DiskExtent { range: ByteRange { start, len: end - start }, allocated: it.allocated }
         }));
     }

@@ -92,7 +92,9 @@ impl<E: Env, C: Chunks> Appender<E, C> {
 
     /// Appends the operation that `op` builds. If the log is out of space, reclaims space and retries.
     pub(super) async fn append_locked(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
-        let (mut stalled_rounds, mut reclaimed_bytes_max, mut has_waited) = (0, i64::MIN, false);
+        let mut stalled_rounds = 0;
+        let mut reclaimed_bytes_max = i64::MIN;
+        let mut has_waited = false;
         let mut full_at_changes = None;
         loop {
             match self.base.log().append(op()).await {

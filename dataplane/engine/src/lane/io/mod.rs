@@ -31,7 +31,8 @@ pub(super) const fn blocks(start: u64, end: u64) -> (u64, u64) {
 
 /// Runs two futures concurrently.
 pub(crate) async fn join_two<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::Output) {
-    let (mut first_output, mut second_output) = (None, None);
+    let mut first_output = None;
+    let mut second_output = None;
     {
         let first = pin!(async { first_output = Some(first.await) });
         let second = pin!(async { second_output = Some(second.await) });

@@ -56,7 +56,8 @@ impl<E: Env, C: Chunks> Reader<E, C> {
         mut buf: BufMut,
     ) -> Result<BufMut, LaneError> {
         assert!(buf.len().is_multiple_of(BLOCK_BYTES), "the maps address only whole blocks");
-        let (mut attempts, mut is_outage) = (0, false);
+        let mut attempts = 0;
+        let mut is_outage = false;
         loop {
             // A read takes no lock and pins no segment, so its blocks may be overwritten, relocated or freed
             // while it waits. The checksums detect that, and each attempt starts from the current map.
@@ -108,7 +109,8 @@ impl<E: Env, C: Chunks> Reader<E, C> {
         entries: &[Entry],
     ) -> Result<BufMut, LaneError> {
         let mut buf = self.pools.alloc_for_copy(entries.len() * BLOCK_BYTES).await;
-        let (mut attempts, mut is_outage) = (0, false);
+        let mut attempts = 0;
+        let mut is_outage = false;
         loop {
             let replica = attempts % self.base.segments.all().len().max(1);
             let (returned, fault) = self.fetcher.fetch(entries, buf, replica, Form::Plain).await;

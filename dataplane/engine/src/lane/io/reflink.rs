@@ -89,7 +89,8 @@ impl<E: Env, C: Chunks> Writer<E, C> {
             // The addresses must therefore be looked up after it.
             self.appender.log_control(Control::Noop).await?;
         }
-        let (source, target) = (piece.start >> BLOCK_SHIFT, piece.at >> BLOCK_SHIFT);
+        let source = piece.start >> BLOCK_SHIFT;
+        let target = piece.at >> BLOCK_SHIFT;
         let ranges = [
             LockRange { volume: piece.from, first: source, end: source + blocks, mode: LockMode::Exclusive },
             LockRange { volume: piece.to, first: target, end: target + blocks, mode: LockMode::Shared },

@@ -210,7 +210,8 @@ impl<E: Env, C: Chunks> Writer<E, C> {
         if (end - first) << BLOCK_SHIFT > MAX_BYTES as u64 {
             // Padded to whole blocks, the write exceeds one log operation, so split it.
             let half = (((first + 1) << BLOCK_SHIFT) - start) as usize;
-            let (head, tail) = (data.slice(0, half), data.slice(half, data.len() - half));
+            let head = data.slice(0, half);
+            let tail = data.slice(half, data.len() - half);
             Box::pin(self.write_bytes(volume, start, head)).await?;
             return Box::pin(self.write_bytes(volume, start + half as u64, tail)).await;
         }
@@ -355,6 +356,7 @@ impl<E: Env, C: Chunks> Writer<E, C> {
 /// Returns the byte range of the whole blocks within `start..end`, or `(end, end)` if there are none.
 const fn whole_blocks(start: u64, end: u64) -> (u64, u64) {
     let block = BLOCK_BYTES as u64;
-    let (whole, whole_end) = (start.next_multiple_of(block), end / block * block);
+    let whole = start.next_multiple_of(block);
+    let whole_end = end / block * block;
     if whole < whole_end { (whole, whole_end) } else { (end, end) }
 }

@@ -78,8 +78,8 @@ impl<E: Env, C: Chunks> TableLoader<E, C> {
             let (is_loaded, is_claimed, released) = Default::default();
             Part { numbers, stored, is_loaded, is_claimed, released }
         });
-        let (recent, mut removed) =
-            (std::mem::take(&mut record.segments), std::mem::take(&mut record.removed_segments));
+        let recent = std::mem::take(&mut record.segments);
+        let mut removed = std::mem::take(&mut record.removed_segments);
         removed.sort_unstable();
         self.source.replace(Some(Rc::new(Source {
             sequence: record.sequence,

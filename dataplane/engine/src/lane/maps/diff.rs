@@ -207,7 +207,8 @@ impl<E: Env, C: Chunks> Maps<E, C> {
                 if let Some((page, saved)) = page_of(&leaf.this) {
                     let _ = visit(Visit::Page { level: 0, first: leaf.first, page, saved });
                 }
-                let (first, end) = (leaf.first, end_of(leaf));
+                let first = leaf.first;
+                let end = end_of(leaf);
                 let (this, other) = both.map_err(|error| UnreadableNode { first, end, error })?;
                 if visit(Visit::Leaf { first, this: &this, other: &other }).is_break() {
                     return Ok(Some(end));

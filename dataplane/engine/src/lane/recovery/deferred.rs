@@ -45,7 +45,8 @@ impl Deferred {
     /// Loads the whole segment table, finds the chunks of every segment, and deletes the chunks that none
     /// needs.
     async fn reconcile<E: Env, C: Chunks>(&self, lane: &Components<E, C>) -> Result<(), LaneError> {
-        let (recoverer, segments) = (Recoverer::new(lane), &lane.base.segments);
+        let recoverer = Recoverer::new(lane);
+        let segments = &lane.base.segments;
         recoverer.load_segment_table().await?;
         // Devices may have left or returned since a part was loaded.
         segments.list_range(self.new_segment.0..=u64::MAX).await?;

@@ -22,7 +22,8 @@ pub(super) async fn may_hold_data<C: Chunks>(segments: &Segments<C>) -> bool {
     // names the next segment.
     let mut first_segments = BTreeMap::new();
     for (store_number, stat) in &chunks {
-        let (segment, kind) = (stat.id.segment, stat.id.kind);
+        let segment = stat.id.segment;
+        let kind = stat.id.kind;
         match (kind, stat.sealed) {
             // An empty log segment has no data.
             (SegmentKind::Log, Some(seal)) if seal.length == 0 => {}

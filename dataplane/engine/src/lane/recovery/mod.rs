@@ -301,7 +301,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ) -> Result<Option<(Self, Recovery)>, LaneError> {
         // The configuration of the takeover, which a salvage changes. The lane itself runs with `config`.
         let mut fencing = config;
-        let (mut attempts, mut is_patient) = (0, false);
+        let mut attempts = 0;
+        let mut is_patient = false;
         loop {
             attempts += 1;
             let doubt = coordinator.doubt(id);

@@ -45,7 +45,8 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
 ) -> Result<(Segments<C>, Listings), LaneError> {
     let cipher =
         coordinator.data_key(lane).and_then(|key| LaneCipher::of(env, lane, key)).map_err(LaneError::Key)?;
-    let (mut above, mut epochs) = (Epoch(0), 0);
+    let mut above = Epoch(0);
+    let mut epochs = 0;
     loop {
         let epoch = (coordinator.issue_epoch(lane, above).await)
             .map_err(|error| LaneError::Unavailable(format!("the control state issued no epoch: {error}")))?;
@@ -162,11 +163,12 @@ async fn fence_enough<E: Env, C: Chunks>(
     coordinator: &dyn Coordinator,
     config: &LaneConfig,
 ) -> Result<Listings, LaneError> {
-    let (log, needed) = (&config.log, segments.min_replicas());
+    let log = &config.log;
+    let needed = segments.min_replicas();
     // The first rounds give up on a needed store early, because a spare can take its place. With a minimum of
     // one replica, the needed store is the last one, which no spare can replace.
-    let (mut needed_store_timeout, mut waited) =
-        (log.needed_store_timeout.filter(|_| needed > 1), Duration::ZERO);
+    let mut needed_store_timeout = log.needed_store_timeout.filter(|_| needed > 1);
+    let mut waited = Duration::ZERO;
     loop {
         let timeout = needed_store_timeout.unwrap_or(log.response_timeout).max(log.fence_timeout);
         let [lag, deadline] =

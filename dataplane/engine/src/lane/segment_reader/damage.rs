@@ -31,8 +31,9 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         let secret = self.base.segments.secret(segment)?;
         let copies = self.read_replicas(segment, len).await?;
         let align_bytes = self.base.align_bytes;
-        let (mut bytes, mut has_valid_header, mut is_intact) =
-            (Vec::with_capacity(len as usize), false, true);
+        let mut bytes = Vec::with_capacity(len as usize);
+        let mut has_valid_header = false;
+        let mut is_intact = true;
         while bytes.len() < len as usize {
             let at = bytes.len();
             let rests: Vec<_> = copies.iter().map(|copy| &copy[at..len as usize]).collect();
@@ -66,13 +67,15 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
 
     /// Returns the distinct results of reading the replicas of `segment`, with zeros in place of unreadable sectors.
     async fn read_replicas(&self, segment: SegmentId, len: u32) -> Option<Vec<Vec<u8>>> {
-        let (segments, mut copies) = (&self.base.segments, Vec::new());
+        let segments = &self.base.segments;
+        let mut copies = Vec::new();
         let stores = segments.stores_of(segment).with(segments.copyset_of(segment));
         for store in stores.iter().map(|at| segments.store(at)) {
             let inventory = segments.with_timeout(store.refresh_listing(self.base.id.key)).await.ok()?;
             (inventory != Inventory::Partial).then_some(())?;
         }
-        let (align, cipher) = (segments.align_bytes(), (segments.cipher(), segment));
+        let align = segments.align_bytes();
+        let cipher = (segments.cipher(), segment);
         let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
         let mut has_read_any = false;
         for replica in std::iter::repeat_n(segments.sources(segment), READS).flatten() {

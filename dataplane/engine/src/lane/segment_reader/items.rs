@@ -44,7 +44,9 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         mut birth: Birth,
         bytes: &[u8],
     ) -> (Vec<Item>, usize) {
-        let (mut items, mut checksums, mut at) = (Vec::new(), Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut checksums = Vec::new();
+        let mut at = 0;
         while let Some(record) = find_header(&bytes[at..], secret, at as u32, self.base.align_bytes) {
             let mut has_intact_controls = true;
             record.for_each(&mut checksums, |extent, offset| match extent {
@@ -86,7 +88,8 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
     /// Returns the items of a batch segment, and the byte offset at which its valid batches end.
     fn batch_items(&self, secret: SegmentSecret, bytes: &[u8]) -> (Vec<Item>, usize) {
         let align = self.base.segments.align_bytes() as usize;
-        let (mut items, mut at) = (Vec::new(), 0);
+        let mut items = Vec::new();
+        let mut at = 0;
         while let Some((header, found)) = batch::decode(&bytes[at.min(bytes.len())..], secret.at(at as u32)) {
             items.extend(found);
             at += header.bytes().next_multiple_of(align);

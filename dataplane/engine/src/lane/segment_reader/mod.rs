@@ -126,8 +126,10 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
         limit: u32,
     ) -> u32 {
         let Some(secret) = self.base.segments.secret(segment) else { return 0 };
-        let (mut at, mut ahead) = (0, ReadAhead::default());
-        let (replica, mut unit) = ((segment, store_number), Vec::new());
+        let mut at = 0;
+        let mut ahead = ReadAhead::default();
+        let replica = (segment, store_number);
+        let mut unit = Vec::new();
         while at < limit
             && self.read_unit(replica, secret, kind, at..limit, &mut ahead, &mut unit).await.is_some()
         {

@@ -112,7 +112,8 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
         let mut pieces = Vec::new();
         for range in ranges {
             let end = range.start.checked_add(range.len).filter(|end| *end <= size_bytes);
-            let (mut start, end) = (range.start, end.ok_or(LaneError::OutOfRange)?);
+            let mut start = range.start;
+            let end = end.ok_or(LaneError::OutOfRange)?;
             while start < end {
                 let len = (PIECE_BYTES - start % PIECE_BYTES).min(end - start);
                 pieces.push(ByteRange { start, len });
@@ -157,7 +158,8 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
 
     /// Removes the next of a call's `pieces` that it may read concurrently. Returns `None` if there are none.
     fn take_batch<'a>(&self, pieces: &mut &'a [ByteRange]) -> Option<&'a [ByteRange]> {
-        let (share_bytes, mut bytes) = (BYTES_IN_FLIGHT / (Rc::strong_count(&self.calls) as u64 - 1), 0);
+        let share_bytes = BYTES_IN_FLIGHT / (Rc::strong_count(&self.calls) as u64 - 1);
+        let mut bytes = 0;
         let fitting = pieces.iter().take(PIECES_IN_FLIGHT).take_while(|piece| {
             bytes += piece.len;
             bytes <= share_bytes
@@ -236,7 +238,8 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
         cursor: &mut Cursor,
         block: u64,
     ) -> Result<Vec<Entry>, LaneError> {
-        let (shape, mut slot) = (cursor.tree.shape(), cursor.tree.root().clone());
+        let shape = cursor.tree.shape();
+        let mut slot = cursor.tree.root().clone();
         for (depth, level) in (1..=cursor.tree.level()).rev().enumerate() {
             let first = block - block % shape.span(level);
             if cursor.inner.get(depth).is_none_or(|(cached, _)| *cached != first) {
@@ -259,7 +262,8 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
     ) -> Result<(), LaneError> {
         if !entries.iter().all(|entry| entry.is_zero()) {
             let blocks = self.reader.read_immutable(volume, start >> BLOCK_SHIFT, &entries).await?;
-            let (skip, len) = (start as usize % BLOCK_BYTES, out.len());
+            let skip = start as usize % BLOCK_BYTES;
+            let len = out.len();
             memcpy::copy(CopyPath::LogRead, out, &blocks[skip..skip + len]);
         }
         Ok(())
@@ -275,7 +279,8 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
         page: &mut Page,
     ) -> Result<(), LaneError> {
         for (trees, is_reversed) in [((new, old), false), ((old, new), true)] {
-            let (start, mut leaves) = (page.start, 0);
+            let start = page.start;
+            let mut leaves = 0;
             let ranges_max = page.ranges_max.saturating_add(page.changed.len());
             let mut visit = |visited: Visit<'_>| {
                 let Visit::Leaf { first, this, other } = visited else { return ControlFlow::Continue(()) };
@@ -303,9 +308,11 @@ impl<E: Env, C: Chunks> Exporter<E, C> {
 
     /// Adds those inherited blocks of `page` to its changes for which the parent has data.
     async fn resolve_inherited(&self, volume: VolumeNumber, page: &mut Page) -> Result<(), LaneError> {
-        let (mut known, mut queries) = (Vec::<DiskExtent>::new(), 0);
+        let mut known = Vec::<DiskExtent>::new();
+        let mut queries = 0;
         for (first, count) in union_before(std::mem::take(&mut page.inherited), page.end) {
-            let (mut at, end) = (first << BLOCK_SHIFT, (first + count) << BLOCK_SHIFT);
+            let mut at = first << BLOCK_SHIFT;
+            let end = (first + count) << BLOCK_SHIFT;
             while at < end {
                 if let Some(extent) = known.get(known.partition_point(|it| it.range.end() <= at)) {
                     let block = at >> BLOCK_SHIFT;

@@ -303,7 +303,8 @@ impl<E: Env, C: Chunks> Flattener<E, C> {
         // lock, and hosts do not wait for an unreachable parent.
         let buf = self.pools.alloc_for_copy(count as usize * BLOCK_BYTES).await;
         let data = self.reader.read_blocks(pass.volume, first, buf).await?.freeze();
-        let (mut end, mut data) = (first + count, Some(data));
+        let mut end = first + count;
+        let mut data = Some(data);
         if data.take_if(|data| data.iter().all(|byte| *byte == 0)).is_some() {
             end = self.hole_end(pass.volume, end, first + left.min(HOLE_BLOCKS_MAX)).await?;
         }

@@ -225,7 +225,8 @@ impl<E: Env, C: Chunks> Snapshots<E, C> {
         if to.is_none() {
             self.base.bind(volume, start..u64::MAX).await?;
         }
-        let (from, to) = (self.version(volume, Some(from))?, self.version(volume, to)?);
+        let from = self.version(volume, Some(from))?;
+        let to = self.version(volume, to)?;
         // Walk in both directions, because each walk skips subtrees that only the other version has.
         let (mut ranges, one) = self.maps.changes(volume, &from, &to, start, ranges_max).await?;
         let (others, other) = self.maps.changes(volume, &to, &from, start, ranges_max).await?;

@@ -244,7 +244,8 @@ impl<E: Env, C: Chunks> FreeSpace<E, C> {
     /// Pauses a writer that has found no space, while lanes on other nodes may still be about to free some.
     /// Returns false if the write should fail.
     pub(crate) async fn wait_for_remote_gc(&self) -> bool {
-        let (now, known) = (self.base.env.now(), &self.remote_gc_deadline);
+        let now = self.base.env.now();
+        let known = &self.remote_gc_deadline;
         let deadline = known.get().filter(|deadline| now < deadline.plus(REMOTE_GC_PAUSE));
         let deadline = deadline.unwrap_or(now.plus(self.base.config.remote_gc_timeout));
         known.set(Some(deadline));

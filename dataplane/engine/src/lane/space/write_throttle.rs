@@ -42,7 +42,8 @@ pub struct Work<'a> {
 impl Work<'_> {
     /// Reports that the fraction `part / of` of this work is complete.
     pub fn reach(&self, part: usize, of: usize) {
-        let (before, done) = (self.reported_units.get(), self.units * part.min(of) as u64 / of.max(1) as u64);
+        let before = self.reported_units.get();
+        let done = self.units * part.min(of) as u64 / of.max(1) as u64;
         if done > before {
             self.reported_units.set(done);
             self.throttle.advance(done - before);

@@ -21,7 +21,9 @@ impl LaneState {
         state.generation = Generation::FIRST;
         for volume in &record.volumes {
             let tree = tree_of(shape, volume.root);
-            let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);
+            let id = volume.id;
+            let size_bytes = volume.size_bytes;
+            let origin = volume.origin;
             let thick = record.thick.contains(&volume.number).then_some(Thick::UNKNOWN);
             let space = volume.into();
             state.volumes.insert(volume.number, Volume { id, size_bytes, tree, origin, space, thick });

@@ -477,7 +477,8 @@ impl LaneState {
             }
             Control::Create { volume, id, size_bytes, thick } => {
                 let tree = Tree::new(self.shape, blocks_of(size_bytes), Entry::EMPTY);
-                let (origin, space) = (None, Space::default());
+                let origin = None;
+                let space = Space::default();
                 let thick = thick.then_some(Thick::NONE_EXCLUSIVE);
                 self.add(volume, Volume { id, size_bytes, tree, origin, space, thick });
             }
@@ -502,7 +503,8 @@ impl LaneState {
                 self.release_retained();
             }
             Control::Resize { volume, size_bytes } => {
-                let (birth, generation) = (self.birth, self.generation);
+                let birth = self.birth;
+                let generation = self.generation;
                 if let Some(volume) = self.volumes.get_mut(&volume) {
                     volume.size_bytes = size_bytes;
                     volume.tree.grow(blocks_of(size_bytes), birth, generation);
@@ -590,7 +592,8 @@ impl LaneState {
         // The blocks of a deleted volume may be about to be released.
         let existing = next.volumes.iter().filter(|(volume, _)| self.volumes.contains_key(volume));
         let volumes = existing.map(|(volume, member)| (*volume, member.clone())).collect();
-        let (generation, is_checkpointed) = (next.generation, next.is_checkpointed);
+        let generation = next.generation;
+        let is_checkpointed = next.is_checkpointed;
         self.snapshots
             .insert(number, Snapshot { volumes, generation, is_checkpointed, phase: SnapshotPhase::Live });
     }

@@ -135,8 +135,8 @@ impl ReflinkCounts {
 
     /// Adds a block loaded from a checkpoint.
     pub fn restore(&mut self, record: ReflinkRecord) {
-        let (original, reflinks) =
-            (Counter::new(i64::from(record.original)), Counter::new(record.count.into()));
+        let original = Counter::new(i64::from(record.original));
+        let reflinks = Counter::new(record.count.into());
         self.0.insert(record.address, Block { granules: record.granules, original, reflinks });
     }
 }

@@ -337,7 +337,8 @@ impl Table {
     pub fn add_references(&mut self, entries: impl Iterator<Item = Entry>, before_barrier: bool) {
         let mut entries = entries.filter(|entry| entry.is_local()).peekable();
         while let Some(first) = entries.next() {
-            let (segment, mut granules) = (first.address().segment, i64::from(first.granules()));
+            let segment = first.address().segment;
+            let mut granules = i64::from(first.granules());
             while let Some(next) = entries.next_if(|next| next.address().segment == segment) {
                 granules += i64::from(next.granules());
             }
@@ -404,7 +405,8 @@ impl Table {
             self.corruption.get_or_insert_with(what);
             return;
         };
-        let (before, live) = (segment.live, segment.live + by);
+        let before = segment.live;
+        let live = segment.live + by;
         segment.live = live;
         self.live += by;
         if !before_barrier && by != 0 {
@@ -479,8 +481,10 @@ impl Table {
         self.unlink(source, victim);
         moves.sort_by_key(|run| run.target);
         for moves in moves.chunk_by(|one, other| one.target == other.target) {
-            let (target, granules) = (moves[0].target, moves.iter().map(|run| run.granules).sum::<u32>());
-            let (pair, runs) = ((source, target), Runs::new(moves.to_vec()));
+            let target = moves[0].target;
+            let granules = moves.iter().map(|run| run.granules).sum::<u32>();
+            let pair = (source, target);
+            let runs = Runs::new(moves.to_vec());
             let end = moves.iter().map(|run| run.to + run.granules).max().unwrap_or(0);
             if let Some(listed) = targets.iter_mut().find(|it| it.segment == target) {
                 (listed.granules, listed.end) = (listed.granules.saturating_add(granules), end);

@@ -106,7 +106,8 @@ impl<C: Chunks> ReadLog<C> {
     /// Suppose that the last owner has marked a checkpoint on node B, and has not committed it. If the new owner deletes the
     /// unlisted map segments on node A, that marker names a checkpoint that is damaged. Only a switch supersedes it.
     pub(super) async fn is_root_undisputed(&self) -> bool {
-        let (segments, run) = (&self.segments, self.record.last_run());
+        let segments = &self.segments;
+        let run = self.record.last_run();
         let Some(root) = self.record.root else { return false };
         // The first marker of the last run, and the marker of the root, each supersede all earlier ones.
         let first = run.first.max(root.replay_start);

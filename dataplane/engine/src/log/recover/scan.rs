@@ -119,7 +119,9 @@ impl<K: Chunk> Reader<K> {
     /// Buffers at least `need` bytes from the offset of `chain`. Returns false if the segment ends first or a
     /// read fails.
     async fn fill(&mut self, pool: &BufPool, chain: &Chain, need: usize) -> bool {
-        let (offset, limit, align) = (chain.offset, chain.limit.min(self.limit), 1 << chain.align_shift);
+        let offset = chain.offset;
+        let limit = chain.limit.min(self.limit);
+        let align = 1 << chain.align_shift;
         let end = self.start as usize + self.bytes.len();
         if offset < self.start || offset as usize > end {
             self.bytes.clear();
@@ -166,7 +168,8 @@ impl<K: Chunk> Reader<K> {
         if self.is_unreachable || !self.has_gaps {
             return !self.is_unreachable;
         }
-        let (mut bytes, mut need) = (Vec::new(), FIXED_BYTES);
+        let mut bytes = Vec::new();
+        let mut need = FIXED_BYTES;
         while need <= chain.limit.min(self.limit).saturating_sub(chain.offset) as usize {
             while bytes.len() < need {
                 let length = (need - bytes.len()).next_multiple_of(1 << chain.align_shift).min(MAX_BYTES);
@@ -189,7 +192,8 @@ impl<K: Chunk> Reader<K> {
     /// Extends the buffer, which ends at byte `at`, with concurrent reads up to the first that fails. Returns
     /// true if it has grown.
     async fn read_ahead(&mut self, pool: &BufPool, segment: SegmentId, at: u32, limit: u32) -> bool {
-        let (chunk, cipher) = (&self.chunk, &self.cipher);
+        let chunk = &self.chunk;
+        let cipher = &self.cipher;
         let reads = (at..limit).step_by(MAX_BYTES).take(self.reads).map(|at| async move {
             let read = chunk.read(at, pool.alloc(MAX_BYTES.min((limit - at) as usize)).await).await;
             read.map(|read| cipher.decrypted(segment, at, read))
@@ -320,7 +324,9 @@ impl<K: Chunk> Scan<K> {
                 reader.find(&self.pool, chain).await.filter(|(record, _)| chain.accepts_header(record));
             header = header.or(found.map(|(record, _)| record.encoded().to_vec()));
         }
-        let (header, key, mut after) = (header?, self.readers.first()?.key(chain), *chain);
+        let header = header?;
+        let key = self.readers.first()?.key(chain);
+        let mut after = *chain;
         let record = decode_header(&header, key).ok().filter(|record| chain.accepts_header(record))?;
         for reader in &mut self.readers {
             (reader.fill(&self.pool, chain, record.total_bytes()).await || !reader.has_failed)

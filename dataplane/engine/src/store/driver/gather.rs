@@ -46,7 +46,8 @@ impl Piece {
 
 /// Divides the ranges of a valid `gather` at the boundaries of the windows.
 fn pieces(gather: &Gather) -> Vec<Piece> {
-    let (mut pieces, mut to) = (Vec::with_capacity(gather.ranges.len()), gather.ranges_at as usize);
+    let mut pieces = Vec::with_capacity(gather.ranges.len());
+    let mut to = gather.ranges_at as usize;
     for &Range { mut start, end } in &gather.ranges {
         while start < end {
             let from = start..start + (end - start).min(WINDOW_BYTES - start % WINDOW_BYTES);
@@ -60,7 +61,8 @@ fn pieces(gather: &Gather) -> Vec<Piece> {
 
 /// Returns the aligned range of the source that covers the `pieces` of one window.
 fn extent(pieces: &[Piece]) -> Range<u32> {
-    let (first, last) = (pieces[0].from.start, pieces[pieces.len() - 1].from.end);
+    let first = pieces[0].from.start;
+    let last = pieces[pieces.len() - 1].from.end;
     first - first % LANE_ALIGN_BYTES..last.next_multiple_of(LANE_ALIGN_BYTES)
 }
 
@@ -107,7 +109,8 @@ impl<E: Env, D: Disk> Driver<E, D> {
         buffers: &BufPool,
         result: &mut BufMut,
     ) -> Option<()> {
-        let (driven, mut unread) = (self.chunk(id, place), Vec::new());
+        let driven = self.chunk(id, place);
+        let mut unread = Vec::new();
         for window in pieces.chunk_by(|a, b| a.window() == b.window()) {
             // A device in memory needs neither a buffer nor the dead bytes.
             let read_now = |piece: &Piece| {
@@ -125,7 +128,8 @@ impl<E: Env, D: Disk> Driver<E, D> {
                 self.execute(IoRequest { id, place, offset: extent.start, operation }, None)
             });
             for (window, reply) in windows.iter().zip(join(reads).await) {
-                let (bytes, start) = (reply.result.ok()??, extent(window).start);
+                let bytes = reply.result.ok()??;
+                let start = extent(window).start;
                 for piece in *window {
                     let wanted = &bytes[(piece.from.start - start) as usize..][..piece.from.len()];
                     piece.in_result(result).copy_from_slice(wanted);

@@ -179,8 +179,11 @@ impl<E: Env, D: Disk> Driver<E, D> {
     /// Takes over `store`, which was opened on this reactor.
     pub fn attach(&self, store: ChunkStore<E, D>) -> Attachment {
         self.last_number.update(|number| number + 1);
-        let (number, status, fences) = (self.last_number.get(), store.status(), store.fences());
-        let (serves, queue) = (Cell::new(None), OnceCell::new());
+        let number = self.last_number.get();
+        let status = store.status();
+        let fences = store.fences();
+        let serves = Cell::new(None);
+        let queue = OnceCell::new();
         self.stores.borrow_mut().push(Rc::new(Attached { store, number, serves, queue }));
         Attachment { reactor: self.local_id, number, status, fences }
     }
@@ -301,7 +304,8 @@ impl<E: Env, D: Disk> Driver<E, D> {
 
     fn start_queue(&self) -> Rc<RequestQueue<Queued<E, D>>> {
         let queue = Rc::<RequestQueue<_>>::default();
-        let (requests, this) = (Rc::clone(&queue), self.this.clone());
+        let requests = Rc::clone(&queue);
+        let this = self.this.clone();
         self.env
             .spawn(async move { requests.run(IN_FLIGHT_MAX, |queued| Self::finish_io(&this, queued)).await });
         queue

@@ -30,7 +30,9 @@ where
     X: Mesh<M>,
     M: From<T> + Send + 'static,
 {
-    let (mesh, unsent, waker) = (mesh.clone(), RefCell::default(), Cell::default());
+    let mesh = mesh.clone();
+    let unsent = RefCell::default();
+    let waker = Cell::default();
     let outbox = Rc::new(Outbox { mesh, to, unsent, waker });
     let sender = Rc::clone(&outbox);
     spawn.spawn(poll_fn(move |cx| sender.drain(cx)));

@@ -98,7 +98,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
             return from(0).map(|(_, location)| location.device()).collect();
         }
         let number = |found: Option<(&ChunkId, _)>| found.map_or(0, |(id, _)| id.segment.0);
-        let (first, last) = (number(from(0).next()), number(from(0).next_back()));
+        let first = number(from(0).next());
+        let last = number(from(0).next_back());
         let starts = (0..SAMPLES).map(|nth| first + (last - first) / SAMPLES * nth);
         starts
             .flat_map(|start| from(start).take(SAMPLE_CHUNKS))

@@ -131,7 +131,8 @@ impl<E: Env, D: Disk> PoolChunk<E, D> {
     /// Returns the chunk's entry in a listing, unless it has left the pool.
     pub(crate) fn state(&self) -> Option<ChunkState> {
         let (device, ChunkRecord { stat, slot, device_offset }) = self.location.get()?;
-        let (place, is_failing) = (device.place(slot), device.info().failed);
+        let place = device.place(slot);
+        let is_failing = device.info().failed;
         Some(ChunkState {
             stat,
             place,
@@ -231,7 +232,8 @@ impl<E: Env, D: Disk> Chunk for PoolChunk<E, D> {
 
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let started = self.location.get().map(|(device, _)| {
-            let (location, on) = (Rc::clone(&self.location), device.device());
+            let location = Rc::clone(&self.location);
+            let on = device.device();
             device.seal(self.location.id, epoch, seal, move || {
                 // A duplicate on a device that has returned may have taken its place.
                 if let Some(stored) =

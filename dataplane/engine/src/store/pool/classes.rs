@@ -45,7 +45,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
 
     /// Returns the classes that have devices, except those that include [`Self::common_class`].
     pub(crate) fn partial_classes(&self) -> BTreeSet<DeviceClass> {
-        let (stores, common) = (self.inner.stores.borrow(), self.common_class());
+        let stores = self.inner.stores.borrow();
+        let common = self.common_class();
         let own = stores.iter().flat_map(|store| [Some(store.class()), store.former_class()]).flatten();
         own.flat_map(|class| [class, class.parent()]).filter(|class| !class.includes(common)).collect()
     }
@@ -56,7 +57,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         class: DeviceClass,
         lane: LaneId,
     ) -> impl Future<Output = bool> + 'static {
-        let (members, locations) = (self.inner.members(class), self.inner.locations.borrow());
+        let members = self.inner.members(class);
+        let locations = self.inner.locations.borrow();
         let has_all = members.len() == self.inner.stores.borrow().len();
         let may_help =
             |other: LaneId| has_all || members.iter().any(|it| locations.has_lane_on(other.key, it.device()));

@@ -252,7 +252,8 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
 
     /// Returns true if a chunk creation in flight has taken longer than [`CREATION_LAG`].
     pub(super) fn is_lagging(&self) -> bool {
-        let (changes, env) = (self.changes.borrow(), self.driver.env());
+        let changes = self.changes.borrow();
+        let env = self.driver.env();
         changes.iter().filter_map(|it| it.creating_since).any(|start| env.now().since(start) >= CREATION_LAG)
     }
 
@@ -385,7 +386,8 @@ impl<E: Env, D: Disk> PoolDevice<E, D> {
         job: impl FnOnce(Rc<Attached<E, D>>) -> Outcome<T> + Send + 'static,
     ) -> Outcome<T> {
         self.changes.borrow_mut().push(change);
-        let (started, this) = (self.call(job), Rc::clone(self));
+        let started = self.call(job);
+        let this = Rc::clone(self);
         Box::pin(async move {
             let result = started.await;
             let at = this.changes.borrow().iter().position(|other| *other == change);

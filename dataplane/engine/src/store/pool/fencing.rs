@@ -142,7 +142,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
             // It fails if the pool has a higher one.
             let _ = self.fences.raise(fence.key, fence.epoch);
         }
-        let (stores, mut timeouts) = (self.stores.borrow().clone(), DeviceTimeouts::new(&self.env));
+        let stores = self.stores.borrow().clone();
+        let mut timeouts = DeviceTimeouts::new(&self.env);
         let merges: Vec<_> = stores.iter().map(|store| store.merge_fences(self.fences.all())).collect();
         for (store, merge) in stores.iter().zip(merges) {
             match timeouts.wait(store.device(), merge).await {
@@ -203,7 +204,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         epoch: Epoch,
         spare: usize,
     ) -> Result<(), StoreError> {
-        let (fence, started) = (self.fences.raise(key, epoch)?, self.env.now());
+        let fence = self.fences.raise(key, epoch)?;
+        let started = self.env.now();
         if fence.is_complete {
             return Ok(());
         }
@@ -251,7 +253,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         let stores = self.stores.borrow().clone();
         // Start the fence on every store before waiting for any.
         let started: Vec<_> = stores.iter().map(|store| store.fence(key, epoch)).collect();
-        let (is_raised, raised) = (&Cell::new(false), &WaitList::default());
+        let is_raised = &Cell::new(false);
+        let raised = &WaitList::default();
         let fences = started.into_iter().map(|fence| async move {
             let outcome = fence.await;
             if outcome.is_ok() {

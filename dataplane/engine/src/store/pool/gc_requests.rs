@@ -49,7 +49,8 @@ impl GcRequests {
             state.requested = request_id;
         }
         self.changed.notify();
-        let (gc_requests, reclaims) = (Rc::clone(self), self.reclaims.get());
+        let gc_requests = Rc::clone(self);
+        let reclaims = self.reclaims.get();
         async move {
             let has_reclaimed = || gc_requests.reclaims.get() > reclaims;
             gc_requests

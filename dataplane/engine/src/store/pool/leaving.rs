@@ -63,7 +63,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns true if a device that is leaving, or not of `class`, has a chunk of `lane` with an store number in the bit mask
     /// `store_numbers`.
     pub(super) fn has_leaving_among(&self, lane: LaneId, store_numbers: u64, class: DeviceClass) -> bool {
-        let (stores, locations) = (self.inner.stores.borrow(), self.inner.locations.borrow());
+        let stores = self.inner.stores.borrow();
+        let locations = self.inner.locations.borrow();
         let mut left = stores.iter().filter(|store| store.is_leaving() || !class.includes(store.class()));
         left.any(|store| locations.chunk_count_on(lane, store_numbers, store.device()) > 0)
     }

@@ -203,7 +203,8 @@ impl<E: Env, D: Disk> ChunkLocations<E, D> {
     }
 
     fn count(&mut self, location: &ChunkLocation<E, D>, change: i32) {
-        let (lane, index) = (location.id.lane, location.id.store_number);
+        let lane = location.id.lane;
+        let index = location.id.store_number;
         if !location.is_orphan() {
             self.counts.add(lane, index, change);
         }

@@ -177,8 +177,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the number of devices of `class` that accept new chunks, whether or not they have free space.
     #[must_use]
     pub fn writable_devices(&self, class: DeviceClass) -> usize {
-        let (members, unresponsive_devices) =
-            (self.inner.members(class), self.inner.unresponsive_devices(class));
+        let members = self.inner.members(class);
+        let unresponsive_devices = self.inner.unresponsive_devices(class);
         members
             .iter()
             .filter(|store| store.is_open() && !unresponsive_devices.contains(&store.device()))
@@ -228,7 +228,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         mut attachment: Attachment,
         class: DeviceClass,
     ) -> Result<Vec<ChunkId>, PoolError> {
-        let (inner, fences) = (&self.inner, std::mem::take(&mut attachment.fences));
+        let inner = &self.inner;
+        let fences = std::mem::take(&mut attachment.fences);
         let store = PoolDevice::new(&inner.driver, &inner.detacher, attachment, class);
         let device = store.device();
         inner.fits(&store.info()).inspect_err(|_| inner.detach(&store, BTreeSet::new()))?;
@@ -241,7 +242,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
             return Err(PoolError::Fences { device, error });
         }
         store.start_serving();
-        let (mut duplicates, mut after) = (Vec::new(), None);
+        let mut duplicates = Vec::new();
+        let mut after = None;
         loop {
             let page = store.page(after).await.ok().filter(|_| !store.is_removed());
             let page = page.ok_or(PoolError::Unknown { device })?;
@@ -327,7 +329,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
                 return Err(PoolError::Present { device: new.device });
             }
             if old.chunk_bytes != new.chunk_bytes {
-                let (device, pool) = (new.device, old.chunk_bytes);
+                let device = new.device;
+                let pool = old.chunk_bytes;
                 return Err(PoolError::ChunkSize { device, chunk_bytes: new.chunk_bytes, pool });
             }
         }
@@ -343,7 +346,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Takes `store` and its chunks out of the pool, and returns their number. A chunk that is only being created
     /// there stays until that creation has failed.
     fn remove(self: &Rc<Self>, store: &Rc<PoolDevice<E, D>>) -> usize {
-        let (device, is_local) = (store.device(), store.local().is_some());
+        let device = store.device();
+        let is_local = store.local().is_some();
         let lanes = self.locations.borrow().lanes_on(device);
         self.stores.borrow_mut().retain(|other| !Rc::ptr_eq(other, store));
         self.detach(store, lanes);
@@ -427,7 +431,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// epoch, else the sealed one, else the first. It cannot be sure of that choice, so it leaves the other chunk on its
     /// device. Once the ID is free again, the next startup lists that chunk, and the owner's sweep deletes it.
     fn register_chunk(&self, store: &Rc<PoolDevice<E, D>>, record: ChunkRecord) -> Option<ChunkId> {
-        let (id, mut locations) = (record.stat.id, self.locations.borrow_mut());
+        let id = record.stat.id;
+        let mut locations = self.locations.borrow_mut();
         let Some(location) = locations.get(&id).map(Rc::clone) else {
             let location = ChunkLocation::new(id);
             location.set(store, record);
@@ -465,7 +470,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         reserve: Reserve,
         hint: &PlacementHint,
     ) -> Result<(Rc<PoolDevice<E, D>>, ChunkRecord), StoreError> {
-        let (mut tried, from_reserve) = (Vec::new(), reserve != Reserve::None);
+        let mut tried = Vec::new();
+        let from_reserve = reserve != Reserve::None;
         let mut last = if self.has_no_eligible_device(location.id, hint) {
             StoreError::NoDevice
         } else {
@@ -491,8 +497,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Returns true if every store that accepts chunks is excluded, because it holds another replica or by
     /// `hint`.
     fn has_no_eligible_device(&self, id: ChunkId, hint: &PlacementHint) -> bool {
-        let (mut excluded, pins) =
-            (self.siblings(id, self.active_store_numbers(id.lane)), self.pins(id, hint));
+        let mut excluded = self.siblings(id, self.active_store_numbers(id.lane));
+        let pins = self.pins(id, hint);
         excluded.extend(&hint.avoid);
         excluded.extend(pins.iter().filter(|pin| pin.replica != id.store_number).map(|pin| pin.device));
         let is_eligible = |store: &Rc<PoolDevice<E, D>>| {
@@ -512,7 +518,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     ) -> Option<Rc<PoolDevice<E, D>>> {
         let promises = self.promises();
         let candidate = |store: &Rc<PoolDevice<E, D>>| {
-            let (device, for_hosts) = (store.device(), store.info().free);
+            let device = store.device();
+            let for_hosts = store.info().free;
             let for_chunk = if from_reserve { store.free_with_reserve() } else { for_hosts };
             let is_usable =
                 store.is_open() && !hint.avoid.contains(&device) && !self.fences.hides(id.lane.key, device);

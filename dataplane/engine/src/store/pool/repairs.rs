@@ -19,7 +19,8 @@ pub(super) struct AnnouncedRepairs(RefCell<[Option<(LaneId, Instant)>; REPLICAS_
 impl AnnouncedRepairs {
     /// Implements [`Chunks::announce_repair`](crate::chunks::Chunks::announce_repair).
     pub fn announce(&self, lane: LaneId, rank: RepairRank, now: Instant) -> bool {
-        let (mut by_rank, rank) = (self.0.borrow_mut(), usize::from(rank.get()));
+        let mut by_rank = self.0.borrow_mut();
+        let rank = usize::from(rank.get());
         by_rank[rank] = Some((lane, now.plus(ANNOUNCEMENT_LIFETIME)));
         // A lane announces a higher rank only when it is done with the lower ones.
         by_rank[..rank].iter().flatten().all(|(other, expiry)| *other == lane || *expiry <= now)

@@ -55,7 +55,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// the slots, so a large failed device would otherwise make its small and empty replacement seem nearly full.
     #[must_use]
     pub fn info_for(&self, class: DeviceClass, replicas: usize) -> StoreInfo {
-        let (stores, members) = (self.inner.stores.borrow(), self.inner.members(class));
+        let stores = self.inner.stores.borrow();
+        let members = self.inner.members(class);
         let has_open = members.iter().any(|it| it.is_open());
         let slots = members.iter().filter(|it| it.is_open() || !has_open).map(|store| store.info().slots);
         let (slots, free) = if replicas <= 1 {

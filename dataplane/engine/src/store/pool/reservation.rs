@@ -94,7 +94,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
         if self.try_reserve(lane, class, reservation) {
             return Ok(());
         }
-        let (mut low, mut high) = (granted, reservation.segments);
+        let mut low = granted;
+        let mut high = reservation.segments;
         while high - low > 1 {
             let segments = low + (high - low) / 2;
             let fits = self.try_reserve(lane, class, Reservation { segments, ..reservation });
@@ -128,7 +129,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     pub fn demands(&self, class: DeviceClass) -> Demands {
         let mut demands = Demands::new();
         for own in self.reserved_classes().into_iter().filter(|own| class.includes(*own)) {
-            let (devices, foreign) = (self.free(own).len(), self.devices_outside(own));
+            let devices = self.free(own).len();
+            let foreign = self.devices_outside(own);
             let devices = u8::try_from(devices).unwrap_or(u8::MAX);
             for (lane, (_, reservation)) in self.reservations.borrow().iter().filter(|(_, it)| it.0 == own) {
                 let replicas = u32::from(reservation.replicas.max(1));
@@ -173,7 +175,8 @@ impl<E: Env, D: Disk> PoolInner<E, D> {
     /// Returns the number of chunks that count against the reservation of `lane`. Those on the `foreign` devices do not, because
     /// they have yet to move into the reservation.
     fn chunks_except(&self, lane: LaneId, foreign: &[Uuid]) -> u32 {
-        let (locations, store_numbers) = (self.locations.borrow(), self.active_store_numbers(lane));
+        let locations = self.locations.borrow();
+        let store_numbers = self.active_store_numbers(lane);
         let outside =
             foreign.iter().map(|device| locations.chunk_count_on(lane, store_numbers, *device)).sum();
         locations.chunk_count(lane, store_numbers).saturating_sub(outside)
@@ -197,7 +200,8 @@ pub(super) fn max_additional_segments(demands: &Demands, replicas: u8, free: &[u
         *all.entry(replicas).or_default() += segments;
         is_placeable(&all, free)
     };
-    let (mut low, mut high) = (0, max_segments(replicas.into(), free.to_vec()));
+    let mut low = 0;
+    let mut high = max_segments(replicas.into(), free.to_vec());
     while low < high {
         let middle = high - (high - low) / 2;
         if fits(middle) { low = middle } else { high = middle - 1 }
@@ -207,7 +211,8 @@ pub(super) fn max_additional_segments(demands: &Demands, replicas: u8, free: &[u
 
 /// Returns true if `demands` fit on devices with `free` slots each, with replicas on distinct devices.
 fn is_placeable(demands: &Demands, free: &[u64]) -> bool {
-    let (mut segments, mut chunks) = (0, 0);
+    let mut segments = 0;
+    let mut chunks = 0;
     demands.iter().rev().all(|(replicas, more)| {
         segments += more;
         chunks += u64::from(*replicas) * more;

@@ -78,7 +78,8 @@ impl Command {
 
     /// Returns the maximum number of blocks for the next command, whose data starts at `address`.
     fn blocks_max(&self, address: usize) -> u32 {
-        let (limits, shift) = (&self.target.open.limits, self.target.open.info.block_shift);
+        let limits = &self.target.open.limits;
+        let shift = self.target.open.info.block_shift;
         match self.operation {
             Operation::WriteZeroes { .. } => limits.zeroes_blocks.min(PASSTHROUGH_BLOCKS_MAX),
             operation if operation.has_data() => {
@@ -166,7 +167,8 @@ impl Command {
     }
 
     fn failed(&self, reason: &str) -> DiskError {
-        let (block, at) = (&self.target.open.block, self.range.start + self.done);
+        let block = &self.target.open.block;
+        let at = self.range.start + self.done;
         let cause = format!("{:?} on {} at byte {at}: {reason}", self.operation, block.name);
         let changes = self.operation.modifies() && self.operation != Operation::Deallocate;
         let latches = changes || self.operation == Operation::Flush;
@@ -183,8 +185,10 @@ impl RingOp for Command {
         let memory = self.memory();
         let max = self.blocks_max(memory.map_or(0, |(address, ..)| address));
         let open = &self.target.open;
-        let (info, shift) = (&open.info, open.info.block_shift);
-        let (lba, left) = ((self.range.start + self.done) >> shift, (self.range.len - self.done) >> shift);
+        let info = &open.info;
+        let shift = open.info.block_shift;
+        let lba = (self.range.start + self.done) >> shift;
+        let left = (self.range.len - self.done) >> shift;
         let boundary = if self.operation.has_data() { info.boundary_blocks } else { 0 };
         let blocks = pieces(lba, left, max, boundary).next().map_or(0, |piece| piece.blocks);
         self.in_flight_bytes = u64::from(blocks) << shift;

@@ -117,7 +117,8 @@ impl PassthroughDisk {
         range: ByteRange,
         buffer: OpBuffer,
     ) -> (OpBuffer, Result<(), DiskError>) {
-        let (mut buffer, mut attempt) = (buffer, 0);
+        let mut buffer = buffer;
+        let mut attempt = 0;
         loop {
             let command = Command::new(Rc::clone(&self.target), operation, range, buffer, attempt);
             let (returned, result) = RingFuture::new(Rc::clone(&self.ring), command).await;
@@ -155,7 +156,8 @@ impl PassthroughDisk {
     }
 
     async fn deallocate(&self, range: ByteRange) -> Result<(), DiskError> {
-        let (shift, max) = (self.target.open.info.block_shift, self.target.open.limits.deallocate_blocks);
+        let shift = self.target.open.info.block_shift;
+        let max = self.target.open.limits.deallocate_blocks;
         for piece in pieces(range.start >> shift, range.len >> shift, max, 0) {
             let table = Buf::from_heap(PassthroughCommand::range(piece.lba, piece.blocks).into());
             let range = ByteRange { start: piece.lba << shift, len: u64::from(piece.blocks) << shift };

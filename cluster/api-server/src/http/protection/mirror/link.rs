@@ -96,7 +96,8 @@ fn post(agent: &ureq::Agent, to: &Endpoint, body: &[u8], timeout: Duration) -> R
         .send(body)
         .map_err(|error| error.to_string())?;
     let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX as u64).read_to_vec();
-    let (body, status) = (body.map_err(|error| error.to_string())?, response.status());
+    let body = body.map_err(|error| error.to_string())?;
+    let status = response.status();
     if status.is_success() {
         return Ok(body);
     }

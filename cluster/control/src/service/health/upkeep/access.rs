@@ -22,7 +22,8 @@ pub(super) fn targets_without_hosts(state: &State, live: &Live) -> Vec<Finding> 
 /// Returns a finding for each share that has not worked since the failure of a server.
 pub(super) fn failed_shares(state: &State) -> impl Iterator<Item = Finding> {
     state.exports().shares().iter().filter_map(|(id, share)| {
-        let (volume, host) = (&state.catalog().volumes().get(id)?.name, share.failed_server.as_ref()?);
+        let volume = &state.catalog().volumes().get(id)?.name;
+        let host = share.failed_server.as_ref()?;
         let cause = format!("Host {host} has failed to serve share {volume}, and no other member serves it.");
         Some(Finding::new(&data::SHARE_NOT_SERVED, volume, cause).parameter("host", host))
     })

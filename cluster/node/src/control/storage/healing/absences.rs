@@ -38,7 +38,8 @@ impl AbsenceLog {
             {
                 continue;
             }
-            let (mut absent, mut has_changed) = (BTreeSet::new(), false);
+            let mut absent = BTreeSet::new();
+            let mut has_changed = false;
             for Store { number, node, .. } in
                 group.layout.stores.iter().filter(|it| it.role == StoreRole::Regular)
             {

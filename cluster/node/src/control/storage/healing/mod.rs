@@ -116,7 +116,8 @@ impl<P: Platform> ReplicaMonitor<P> {
 
     async fn poll(&mut self) -> Result<(), Stopped> {
         let survey = self.survey().await?;
-        let (env, state) = (&self.env, &survey.state);
+        let env = &self.env;
+        let state = &survey.state;
         self.absences.update(state, &survey.lanes, env.now());
         if self.rebuilder.update(&survey.lanes) && !self.rebuilder.resume() {
             let control = self.control.clone();

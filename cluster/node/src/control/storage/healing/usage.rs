@@ -62,7 +62,8 @@ impl UsageReporter {
             self.capacity_bytes.replace(capacity_bytes.clone()).is_some_and(|last| last == capacity_bytes);
         let capacity_bytes = Some(capacity_bytes).filter(|bytes| is_steady && committed != Some(bytes));
         // The planner acts on these at once.
-        let (mut urgent, mut others) = (Vec::new(), Vec::new());
+        let mut urgent = Vec::new();
+        let mut others = Vec::new();
         for (_, group) in survey.served_groups() {
             let Some(usage) = measure(dispatcher, survey, group).await? else { continue };
             if usage.differs_from(&group.usage) {

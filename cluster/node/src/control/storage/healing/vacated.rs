@@ -38,7 +38,9 @@ impl VacatedStores {
         self.backoff.retain(|key| {
             survey.state.catalog().group_by_id(key.0).is_some_and(|(_, it)| key_of(it) == *key)
         });
-        let (now, was_idle_since, mut due) = (env.now(), std::mem::take(&mut self.idle_since), Vec::new());
+        let now = env.now();
+        let was_idle_since = std::mem::take(&mut self.idle_since);
+        let mut due = Vec::new();
         for (name, group) in
             survey.served_groups().filter(|(_, it)| it.is_moving() || it.layout.spares().count() > 0)
         {

@@ -53,7 +53,8 @@ impl<P: Platform> Checker<P> {
 
     /// Fails a check that was running when the node last stopped.
     pub fn fail_interrupted(&self, operation: u64) {
-        let (env, control) = (self.env.clone(), self.control.clone());
+        let env = self.env.clone();
+        let control = self.control.clone();
         let failure = Some("it was interrupted by a shutdown of the node".to_owned());
         self.env.spawn(async move { finish(&env, &control, operation, failure).await });
     }
@@ -62,7 +63,8 @@ impl<P: Platform> Checker<P> {
     pub async fn findings(&self, operation: u64) -> Option<Vec<CheckedGroup>> {
         let reactors = self.dispatcher.on_all(async move |engine| engine.verifier().findings(operation));
         let reactors: Vec<_> = reactors.await.ok()?.into_iter().collect::<Option<_>>()?;
-        let (mut groups, mut index_of) = (Vec::new(), BTreeMap::new());
+        let mut groups = Vec::new();
+        let mut index_of = BTreeMap::new();
         for (key, report) in reactors.into_iter().flatten() {
             let lane = self.dispatcher.placement().lane(key);
             let index = *index_of.entry(lane.group).or_insert(groups.len());
@@ -83,7 +85,9 @@ impl<P: Platform> Checker<P> {
     }
 
     async fn run(&self, operation: u64, group: Option<GroupId>) -> Result<(), Stopped> {
-        let (before, only, state) = (self.targets(group), self.lanes_of(group), self.control.state());
+        let before = self.targets(group);
+        let only = self.lanes_of(group);
+        let state = self.control.state();
         let results = self
             .dispatcher
             .on_all(async move |engine| engine.verifier().run(operation, only.as_deref(), &state).await);

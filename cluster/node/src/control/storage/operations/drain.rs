@@ -99,7 +99,8 @@ impl<P: Platform> Drainer<P> {
                 engine.lanes().reports().await.into_iter().filter(|(_, lane)| lane.physical_bytes > 0);
             stored.map(|(key, lane)| (key, lane.live_bytes)).collect::<Vec<_>>()
         });
-        let (lanes, state) = (usage.await?.concat(), self.control.state());
+        let lanes = usage.await?.concat();
+        let state = self.control.state();
         let usage_of = |(key, live_bytes): (LaneKey, u64)| {
             let (_, group) = state.catalog().group_of_lane(GroupId(key.0))?;
             let node = state.local_node();
@@ -178,9 +179,11 @@ impl<P: Platform> Drainer<P> {
     async fn wait_until_empty(&self, device: Uuid, operation: u64) -> Result<(), DrainError> {
         // Before the mark, because the owners would otherwise fill the other devices with garbage.
         self.make_space(device).await?;
-        let (mut total, mut fewest) = (0, usize::MAX);
+        let mut total = 0;
+        let mut fewest = usize::MAX;
         // Counted, not measured: a pause of this node says nothing about the owners.
-        let (mut stalled, mut idle) = (Duration::ZERO, Duration::ZERO);
+        let mut stalled = Duration::ZERO;
+        let mut idle = Duration::ZERO;
         loop {
             let (chunks, lanes) = self.poll(device, operation, total).await?;
             if chunks == 0 {
@@ -257,7 +260,8 @@ impl<P: Platform> Drainer<P> {
     /// Names the groups of `lanes`, each with the likely reason for which its chunks have not moved.
     async fn describe_groups(&self, lanes: &BTreeSet<LaneKey>) -> Result<String, Stopped> {
         let open = self.dispatcher.on_all(async |engine| engine.lanes().open_lanes()).await?;
-        let (open, state) = (open.into_iter().flatten().collect::<BTreeSet<_>>(), self.control.state());
+        let open = open.into_iter().flatten().collect::<BTreeSet<_>>();
+        let state = self.control.state();
         let describe = |key: &LaneKey| match state.catalog().group_of_lane(GroupId(key.0)) {
             None => "a group that the control state does not list".to_owned(),
             Some((name, group)) if group.owner != state.local_node() => {
@@ -290,7 +294,8 @@ impl<P: Platform> Drainer<P> {
             pool.chunks().close(device).map_err(|error| error.to_string())?;
             Ok(shortfall(pool.chunks(), device, class))
         });
-        let (mut lowest, mut stalled_rounds) = (closed.await?.map_err(DrainError::Failed)?, 0);
+        let mut lowest = closed.await?.map_err(DrainError::Failed)?;
+        let mut stalled_rounds = 0;
         while lowest > 0 && stalled_rounds < STALLED_ROUNDS_MAX {
             self.dispatcher.reclaim_space().await?;
             let current =

@@ -98,7 +98,8 @@ impl<P: Platform> Optimizer<P> {
     async fn call(&self, lane: impl Fn() -> Option<LaneKey>, request: Request) -> Result<(), CallError> {
         for _ in 0..ATTEMPTS_MAX {
             if let Some(key) = lane() {
-                let (message, reply_bytes_max) = (request.encode(), request.reply_bytes_max());
+                let message = request.encode();
+                let reply_bytes_max = request.reply_bytes_max();
                 let call = self.dispatcher.on_engine(self.dispatcher.device_reactor(), async move |engine| {
                     engine.lane_calls().call(key, message, reply_bytes_max).await.map(drop)
                 });

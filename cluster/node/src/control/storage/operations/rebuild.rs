@@ -140,9 +140,11 @@ impl<P: Platform> Rebuilder<P> {
 
     /// Starts and preempts lanes as the queue demands. Returns false if none is running.
     fn schedule(self: &Rc<Self>) -> bool {
-        let (mut queue, mut run) = (self.queue.borrow_mut(), self.run.borrow_mut());
+        let mut queue = self.queue.borrow_mut();
+        let mut run = self.run.borrow_mut();
         let Run { jobs, last_progress, .. } = run.as_mut().expect("an operation is running");
-        let (activity, now) = (self.budget.activity(), self.env.now());
+        let activity = self.budget.activity();
+        let now = self.env.now();
         if activity != last_progress.0 {
             *last_progress = (activity, now);
         } else if now.since(last_progress.1) > STALL_TIME {
@@ -202,7 +204,8 @@ impl<P: Platform> Rebuilder<P> {
         preempted: oneshot::Receiver<()>,
     ) -> Result<u64, LaneError> {
         let (_running, dropped) = oneshot::channel();
-        let (budget, counters) = (self.budget.clone(), [done_bytes, Arc::clone(&self.rebuilt_bytes)]);
+        let budget = self.budget.clone();
+        let counters = [done_bytes, Arc::clone(&self.rebuilt_bytes)];
         // The lane may have left the node since the last poll, and must not be placed again.
         let reactor = self.dispatcher.placement().reactor_of(key).unwrap_or(self.dispatcher.device_reactor());
         let rebuilt = self.dispatcher.on_engine(reactor, async move |engine| {

@@ -131,7 +131,8 @@ impl RestoreLoss {
         let pairs = self.volumes.iter().flat_map(|it| it.ranges.windows(2));
         let mut gaps: Vec<u64> = pairs.map(|pair| pair[1].offset_bytes - pair[0].end()).collect();
         gaps.sort_unstable();
-        let (widest, mut left) = (gaps[gaps.len() / 4], gaps.len() / 4);
+        let widest = gaps[gaps.len() / 4];
+        let mut left = gaps.len() / 4;
         for loss in &mut self.volumes {
             loss.ranges.dedup_by(|next, last| {
                 let merges = left > 0 && next.offset_bytes - last.end() <= widest;

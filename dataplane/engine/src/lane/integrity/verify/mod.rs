@@ -313,7 +313,9 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Verifies one version. Returns false if it was deleted during the verification.
     async fn version(&mut self, version: Version) -> Result<bool, LaneError> {
-        let (mut from, mut attempts, mut ignore_predecessor) = (0, 0, false);
+        let mut from = 0;
+        let mut attempts = 0;
+        let mut ignore_predecessor = false;
         loop {
             self.verifier.base.check()?;
             let trees = {
@@ -323,7 +325,9 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 state.tree_of(version).map(|tree| (tree.clone(), before.unwrap_or_else(empty)))
             };
             let Some((this, before)) = trees else { return Ok(false) };
-            let (mut items, mut inherited, holes) = (Vec::new(), None, self.holes_to_visit(version));
+            let mut items = Vec::new();
+            let mut inherited = None;
+            let holes = self.holes_to_visit(version);
             let mut visit = |visited: Visit<'_>| {
                 if let (Holes::Inherited, Visit::Leaf { first, this, .. }) = (holes, &visited) {
                     inherited =

@@ -96,7 +96,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// not resolve.
     async fn pieces(&self, version: Version, items: &[Reference]) -> (Vec<Piece>, Vec<usize>) {
         let volatile_from = self.verifier.base.state().volatile_from();
-        let (mut locations, mut lost) = (Vec::with_capacity(items.len()), Vec::new());
+        let mut locations = Vec::with_capacity(items.len());
+        let mut lost = Vec::new();
         for (at, item) in items.iter().enumerate().filter(|(_, item)| item.entry.store_block().is_none()) {
             // Skip pages that a checkpoint is still writing, and a snapshot's dirty pages, which it will
             // save.
