@@ -532,6 +532,7 @@ pub struct Buf {
     len: usize,
 }
 
+#[allow(unused_qualifications, reason = "with the feature `loom`, `Arc` is another type")]
 type HeapBytes = std::sync::Arc<[u8]>;
 
 enum Inner {
