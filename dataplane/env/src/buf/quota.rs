@@ -24,7 +24,7 @@ const PROJECT_FACTOR: usize = 2;
 /// The associativity of the account table.
 const WAYS: usize = 8;
 // The time that loom takes grows with the number of atomics.
-const SETS: usize = if cfg!(feature = "loom") { 1 } else { 128 };
+const SETS: usize = if cfg!(feature = "loom") { 2 } else { 128 };
 const PROJECTS: usize = if cfg!(feature = "loom") { 0 } else { ProjectNumber::MAX as usize };
 
 /// The party to which buffers are charged. A host is identified by its IP address, which is known before the
