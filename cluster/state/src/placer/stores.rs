@@ -348,11 +348,16 @@ impl Placer<'_> {
     }
 
     /// Returns `group` without as many stores of one `kind` on the abandoned node `lost` as possible, or `None` if that changes
-    /// nothing. A regular store stays while no live node can take its place, and one of replicas also while the group lacks its
-    /// minimum. Unlike a leaving store, one on `lost` is not waited for: its chunks count as lost.
+    /// nothing. A regular store stays while no live node can take its place, and one of replicas also while the group has neither its
+    /// minimum nor a complete replica. Unlike a leaving store, one on `lost` is not waited for: its chunks count as lost.
     pub(crate) fn without_abandoned(&self, group: &Group, kind: StoreKind, lost: NodeId) -> Option<Group> {
         let is_up = |node| self.membership.incarnation_of(node).is_some();
-        if kind == StoreKind::Replicas && self.lacks_minimum(group) {
+        // An empty store may make up the minimum only beside a replica that is known to have all data. Otherwise the group would
+        // open, and give up data that a node which is merely down may still have.
+        let current = self.complete_stores(group, StoreKind::Replicas) & !self.lanes.stale_replicas(group);
+        let has_current_replica =
+            !group.is_unconfirmed && group.layout.copyset_masks().all(|it| it & current != 0);
+        if kind == StoreKind::Replicas && self.lacks_minimum(group) && !has_current_replica {
             return None;
         }
         let before = group.layout_of(kind);

@@ -397,8 +397,21 @@ fn removed_node_is_replaced_only_on_request() {
 }
 
 #[test]
-fn empty_replica_does_not_make_up_the_minimum() {
+fn abandoned_node_is_replaced_below_the_minimum_if_a_complete_replica_remains() {
+    for (is_unconfirmed, third) in [(false, N4), (true, N3)] {
+        let mut state = cluster_with_db(4);
+        state.catalog.update_group(&name("db"), |group| group.is_unconfirmed = is_unconfirmed);
+        state.end_incarnation(N2);
+        state.remove_node(N3, TIME_MS);
+        perform(&mut state, N1, Action::ReplaceNode { node: N3 });
+        assert_eq!(group(&state, "db").first_copyset(), [N1, N2, third]);
+    }
+}
+
+#[test]
+fn empty_replica_does_not_make_up_the_minimum_beside_an_incomplete_one() {
     let mut state = cluster_with_db(4);
+    state.catalog.update_group(&name("db"), |group| group.usage.incomplete = group.layout.stores_on(N1));
     state.end_incarnation(N2);
     state.remove_node(N3, TIME_MS);
     perform(&mut state, N1, Action::ReplaceNode { node: N3 });

@@ -245,8 +245,7 @@ impl<'a> Admin<'a> {
         self.retire(&machine);
         machine.crash(Crash::Power);
         self.replenish(None).await;
-        // After a forced removal, a group that is below its minimum waits for the operator to lower that.
-        if is_declared && self.plan.groups().all(|group| group.replicas > group.min_replicas) {
+        if is_declared {
             self.bed.sleep_below(Duration::from_secs(8)).await;
             remove(self.bed, &machine, true).await;
             self.hit("healing: node declared lost");

@@ -400,6 +400,10 @@ fn unsuitable_nodes_are_refused() {
 #[test]
 fn abandoned_store_is_dropped_without_letting_an_empty_replica_count() {
     let mut world = world();
+    world
+        .state
+        .catalog
+        .update_group(&name("db"), |group| group.usage.incomplete = group.layout.stores_on(N1));
     [N2, N3].iter().for_each(|node| world.stop(*node, 0));
     world.run(replace(N2, N4, MoveCause::Heal));
     world.state.remove_node(N2, TIME_MS);
