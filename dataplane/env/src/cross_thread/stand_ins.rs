@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release, SeqCst};
+use std::sync::atomic::Ordering::{self, AcqRel, Acquire, Relaxed, Release, SeqCst};
 use std::sync::{self, TryLockError, TryLockResult};
 use std::task::Waker;
 
@@ -45,6 +45,17 @@ macro_rules! atomics {
 }
 
 atomics!(AtomicBool: bool, AtomicU8: u8, AtomicU32: u32, AtomicU64: u64, AtomicUsize: usize);
+
+impl AtomicBool {
+    /// Loom does not order a store after an earlier swap by another thread, and lets later loads return the swap's value
+    /// forever. The memory model forbids that, and the doorbell would seem to lose wakeups. Loom does order two swaps.
+    pub fn store(&self, value: bool, order: Ordering) {
+        match order {
+            Relaxed => _ = self.0.swap(value, Relaxed),
+            _ => self.0.store(value, order),
+        }
+    }
+}
 
 pub struct SegQueue<T> {
     popped: AtomicUsize,
