@@ -10,6 +10,7 @@ use std::task::{Context, Poll, Waker};
 
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::cross_thread::model::{Memory, check, spawn};
+use ashlar_env::spawn::yield_now;
 use ashlar_env::{BufPool, Mesh, ReactorId, Spawn};
 
 use crate::config::Spin;
@@ -163,17 +164,21 @@ fn two_threads_wake_one_task_at_once() {
 
 #[test]
 fn a_wakeup_that_races_with_the_end_of_its_task_and_reactor_leaks_nothing() {
-    check(None, || {
+    check(Some(3), || {
         let [reactor] = reactors();
         let doorbell = Arc::downgrade(&reactor.doorbell);
         let thread = Rc::new(std::cell::Cell::new(None));
         let started = Rc::clone(&thread);
         reactor.run(|env, _| {
-            env.spawn(poll_fn(move |cx| {
-                let waker = cx.waker().clone();
-                started.set(Some(spawn(|| waker.wake())));
-                Poll::Ready(())
-            }));
+            env.spawn(async move {
+                let (waker, result) =
+                    (poll_fn(|cx| Poll::Ready(cx.waker().clone())).await, Memory::default());
+                let body = publish(std::slice::from_ref(&result));
+                started.set(Some(spawn(|| body(waker))));
+                // Loom tries both orders of two threads only if they access the same memory.
+                _ = result.is_written();
+                yield_now().await;
+            });
         });
         thread.take().unwrap().join().unwrap();
         assert_eq!(doorbell.strong_count(), 0, "the reactor's eventfd stays open");
