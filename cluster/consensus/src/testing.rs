@@ -39,7 +39,7 @@ impl StateMachine for Counter {
     }
 }
 
-struct Zero;
+pub(crate) struct Zero;
 
 impl Rng for Zero {
     fn random_u64(&self) -> u64 {

@@ -10,6 +10,8 @@ mod election;
 mod inbound;
 mod leader;
 mod snapshots;
+#[cfg(test)]
+mod tests;
 
 use std::collections::VecDeque;
 use std::time::Duration;
