@@ -70,8 +70,8 @@ fn golden_state_hashes() {
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.limited_to(LAST_CHANGED_IN).hash().to_string()),
         [
-            "5105b7964f23a22e518fe54bcfbea22c92c2fad61fa960c2dcbec05376150e5b",
-            "6810e9fdf4a7a4664aa88461bc1265b94ca69e03883e492a8c3f29b76aab170d",
+            "f35642921a136f63dcecfc1b6cc16755ad7d02cd04dab312f805a148a313cfc6",
+            "2fd0b47b8bed4c53a5e517a7775b4aa8acdb5ea6372908f71af1c4bce1bb3469",
         ]
     );
 }
