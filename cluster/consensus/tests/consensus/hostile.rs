@@ -24,7 +24,7 @@ fn new_node() -> Node<History> {
 
 /// Encodes a Raft message without entries. `numbers` are the term, log term, index and commit index.
 fn raft_frame(cluster: ClusterId, to: u64, code: u8, numbers: [u64; 4]) -> Vec<u8> {
-    let fields = (3_u8, cluster.0.to_le_bytes(), to, [0, code], numbers, [0_u8; 5]);
+    let fields = (100_u8, cluster.0.to_le_bytes(), to, [0, code], numbers, [0_u8; 5]);
     postcard::to_vec(&fields).unwrap()
 }
 
