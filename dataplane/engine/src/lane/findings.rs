@@ -161,9 +161,9 @@ impl<E: Env, C: Chunks> Findings<E, C> {
         self.inherited.borrow().clone()
     }
 
-    /// Records that this owner has scrubbed all that [`Self::inherited`] has returned.
-    pub(super) fn clear_inherited(&self) {
-        self.inherited.take();
+    /// Records that this owner has scrubbed all replicas of the `verified` ones among [`Self::inherited`].
+    pub(super) fn clear_inherited(&self, verified: &BTreeSet<SegmentId>) {
+        self.inherited.borrow_mut().retain(|number| !verified.contains(number));
     }
 
     /// Returns `cursor` with the first corrupt segments, as a checkpoint saves it.

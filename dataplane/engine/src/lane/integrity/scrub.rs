@@ -16,7 +16,7 @@
 //! They save the position of a pass, which therefore continues after a restart or a move, and the first corrupt segments.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -52,6 +52,9 @@ const PIECE_BYTES: usize = 64 << 10;
 
 /// The interval at which a pass asks for a checkpoint, in case the lane is idle. A crash repeats this much of it.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The interval at which a lane checks whether it can read all replicas of a segment that an earlier owner has found corrupt.
+const INHERITED_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress and findings of scrubbing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -237,33 +240,63 @@ impl<E: Env, C: Chunks> Scrubber<E, C> {
     /// Scrubs those segments at once, even if scrubbing is disabled. Until the lane has found the corruption again, the cluster
     /// would take the corrupt replica for complete, and would let an operator abandon the intact one.
     pub(crate) async fn scrub_inherited_corruption(&self) {
-        let inherited = self.findings.inherited();
-        for (number, kind, len, _) in self.to_scrub().await.into_iter().filter(|it| inherited.contains(&it.0))
-        {
-            self.scrub_item(number, &Item::Segment(kind, len), u64::MAX).await;
-        }
-        for stripe in inherited.iter().filter_map(|number| self.base.segments.stripes().get(*number)) {
-            self.scrub_stripe(&stripe, u64::MAX).await;
-        }
-        if self.base.check().is_ok() {
-            self.findings.clear_inherited();
+        let segments = &self.base.segments;
+        let is_reachable = |number: &SegmentId| {
+            segments
+                .stores_of(*number)
+                .without(segments.store_set(*number).without(segments.absent()))
+                .is_empty()
+        };
+        let mut due = self.findings.inherited();
+        while self.base.check().is_ok() && self.has_inherited_corruption() {
+            // The corrupt replica may be the one that cannot be read now. Its segment then stays in the checkpoints.
+            let mut verified: BTreeSet<_> = due.iter().copied().filter(is_reachable).collect();
+            let items = if due.is_empty() { Vec::new() } else { self.to_scrub().await };
+            for (number, kind, len, _) in items.into_iter().filter(|it| due.contains(&it.0)) {
+                if !self.scrub_item(number, &Item::Segment(kind, len), u64::MAX).await {
+                    verified.remove(&number);
+                }
+            }
+            for stripe in due.iter().filter_map(|number| segments.stripes().get(*number)) {
+                self.scrub_stripe(&stripe, u64::MAX).await;
+            }
+            if self.base.check().is_ok() {
+                self.findings.clear_inherited(&verified);
+            }
+            self.base.sleep_unless_stopped(INHERITED_RETRY_INTERVAL).await;
+            due = self.findings.inherited().into_iter().filter(is_reachable).collect();
         }
     }
 
-    async fn scrub_item(&self, number: SegmentId, item: &Item<C::Chunk>, bytes_per_second: u64) {
+    /// Returns false if a replica could not be read to its end.
+    async fn scrub_item(&self, number: SegmentId, item: &Item<C::Chunk>, bytes_per_second: u64) -> bool {
         let (kind, len) = match item {
-            Item::Stripe(stripe) => return self.scrub_stripe(stripe, bytes_per_second).await,
+            Item::Stripe(stripe) => {
+                self.scrub_stripe(stripe, bytes_per_second).await;
+                return true;
+            }
             Item::Segment(kind, len) => (*kind, *len),
         };
-        let Some(secret) = self.base.segments.secret(number) else { return };
+        let Some(secret) = self.base.segments.secret(number) else { return true };
+        let mut is_complete = true;
         for store_number in self.base.segments.store_set(number).iter() {
             let pace = RefCell::default();
-            Pass { scrubber: self, segment: number, secret, kind, len, store_number, bytes_per_second, pace }
-                .run()
-                .await;
+            is_complete &= Pass {
+                scrubber: self,
+                segment: number,
+                secret,
+                kind,
+                len,
+                store_number,
+                bytes_per_second,
+                pace,
+            }
+            .run()
+            .await;
             // After a failure, the next pass retries.
             self.repair.restore_header(number, store_number).await;
         }
+        is_complete
     }
 
     async fn finish_pass(&self) {
@@ -382,7 +415,8 @@ struct Window {
 }
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
-    async fn run(&self) {
+    /// Returns false if the replica could not be read to its end.
+    async fn run(&self) -> bool {
         let verified = match self.kind {
             SegmentKind::Log => self.records().await,
             SegmentKind::Map | SegmentKind::Relocated => self.batches().await,
@@ -392,10 +426,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let is_corrupt = matches!(verified, Err(Stop::Corrupt));
         let found = match verified {
             Ok(()) => Vec::new(),
-            Err(Stop::Gone) => return,
+            Err(Stop::Gone) => return false,
             Err(Stop::Corrupt) => match self.corruptions().await {
                 Ok(corruptions) => corruptions,
-                Err(_) => return,
+                Err(_) => return false,
             },
         };
         // Repair from other replicas immediately; repaired corruption is not reported. Dead data is repaired
@@ -406,6 +440,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         for corruption in found {
             self.scrubber.findings.record_corruption(corruption);
         }
+        true
     }
 
     /// Rebuilds the replica from the others, if they have the corrupt parts intact. Returns true on success.

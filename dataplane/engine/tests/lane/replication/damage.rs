@@ -240,6 +240,25 @@ fn damage_is_not_copied_while_an_intact_replica_may_return() {
 }
 
 #[test]
+fn an_owner_that_cannot_read_a_corrupt_replica_passes_the_finding_on() {
+    run(3, |mut world, _| async move {
+        prepare(&mut world, true).await;
+        break_block(&world, 0, 7, 1024);
+        let lane = open_without(&world, &[1], Inventory::Partial).await.unwrap();
+        lane.scrub(u64::MAX).await;
+        let found = lane.report().scrub.corruptions.len();
+        assert!(found > 0);
+        drop(lane);
+        for (missing, expected) in [(0, 0), (1, found)] {
+            let lane = open_without(&world, &[missing], Inventory::Partial).await.unwrap();
+            world.env().sleep_until(world.env().now().plus(Duration::from_secs(3))).await;
+            assert_eq!(lane.report().scrub.corruptions.len(), expected);
+            lane.close().await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn drain_moves_a_segment_that_is_unreadable_in_all_replicas() {
     for replicas in [1, 2] {
         run(3, move |mut world, env| async move {
