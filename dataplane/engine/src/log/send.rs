@@ -190,7 +190,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                     return Step::Marker(root, request);
                 }
             }
-            Item::Op(..) if self.awaits_checkpoint(&state) => return reject(&mut state),
+            Item::Op(..) if self.awaits_checkpoint(&state) => return reject_in_order(&mut state),
             Item::Op(op, _) if op.takes_space() && state.full => {
                 // Wait for the allocation in flight, or a caller that has just freed space would keep
                 // failing.
@@ -229,8 +229,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let is_marker = state.queue.front().is_some_and(|queued| matches!(queued.item, Item::Marker(_)));
         let reserve =
             if is_marker && !self.config.planted.commit_before_marker() { Reserve::Log } else { Reserve::Gc };
-        let is_exhausted = state.exhausted.take() >= Some(reserve);
-        if is_exhausted || !has_share { reject(&mut state) } else { Step::Preallocate(reserve) }
+        let is_exhausted = state.exhausted >= Some(reserve);
+        if state.in_flight.is_empty() || !is_exhausted {
+            state.exhausted = None;
+        }
+        if is_exhausted || !has_share { reject_in_order(&mut state) } else { Step::Preallocate(reserve) }
     }
 
     /// Returns true if the log takes no operation before the next checkpoint, because its runs use up the reserve.
@@ -411,6 +414,12 @@ fn start<K: Clone, F: Future<Output = Completion>>(
             slots.insert(sent).ok().expect("there are slots for every replica")
         })
         .collect()
+}
+
+/// Like [`reject`], once no record is in flight. The end of an empty operation releases the range lock of an earlier write whose
+/// caller has gone, so even the failure of that operation must not overtake the write.
+fn reject_in_order<K>(state: &mut State<K>) -> Step {
+    if state.in_flight.is_empty() { reject(state) } else { Step::Wait }
 }
 
 /// Rejects the first queued operation for lack of space, together with the space-consuming ones directly

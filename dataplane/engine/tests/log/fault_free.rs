@@ -531,7 +531,12 @@ fn full_store_rejects_only_data_and_resumes_when_space_is_freed() {
         let position = log.sealed_position().await.unwrap();
         // They leave room for the marker, without which a checkpoint frees nothing.
         while log.append(control("filler")).await.is_ok() {}
-        log.commit_root(root_at(position)).await.unwrap();
+        // A rejection releases range locks, so it must not overtake a record that is in flight.
+        let rejected = async {
+            assert_eq!(log.append(control("filler")).await, Err(LogError::Full));
+            assert_eq!(log.backlog(), 0, "the marker is still in flight");
+        };
+        futures_lite::future::zip(log.commit_root(root_at(position)), rejected).await.0.unwrap();
         for number in 1..position.segment.0 {
             segments.delete(SegmentId(number), Epoch(1)).await.unwrap();
         }
