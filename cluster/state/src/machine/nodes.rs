@@ -231,12 +231,21 @@ impl State {
         let node = self.local_node();
         let mut changed =
             capacity_bytes.is_some_and(|bytes| self.membership.set_capacity(node, bytes.clone()));
+        let mut has_caught_up = false;
         for report in reports {
+            let lacking = |(_, it): (_, &crate::Group)| it.usage.incomplete | self.lanes.stale_replicas(it);
+            let lacked = self.catalog.group_by_id(report.group).map_or(0, lacking);
             let Some(group) = self.catalog.record_usage(node, report) else { continue };
             group.lanes().for_each(|lane| self.lanes.retain_stale(lane, group.usage.incomplete));
+            has_caught_up |= lacked & !group.usage.incomplete != 0;
             changed = true;
         }
-        Ok(Vec::from_iter(changed.then_some(Event::UsageReported { node })))
+        let mut events = Vec::from_iter(changed.then_some(Event::UsageReported { node }));
+        // A group below its minimum waits for a complete replica before it gives the place of an abandoned node to another.
+        for lost in self.membership.abandoned_nodes().clone().iter().copied().filter(|_| has_caught_up) {
+            self.replace_replicas(lost, &mut events);
+        }
+        Ok(events)
     }
 
     /// Gives the places of abandoned nodes to other nodes, if `events` may have made that possible.

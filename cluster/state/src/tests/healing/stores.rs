@@ -414,6 +414,19 @@ fn abandoned_store_is_dropped_without_letting_an_empty_replica_count() {
 }
 
 #[test]
+fn abandoned_node_is_replaced_once_the_remaining_replica_is_reported_as_complete() {
+    let mut world = world();
+    let incomplete = world.group("db").layout.stores_on(N1);
+    world.report("db", GroupUsage { incomplete, ..GroupUsage::default() });
+    [N2, N3].iter().for_each(|node| world.stop(*node, 0));
+    world.state.remove_node(N2, TIME_MS);
+    world.run(Action::ReplaceNode { node: N2 });
+    assert!(world.group("db").is_replica_node(N2));
+    world.report("db", GroupUsage::default());
+    assert!(!world.group("db").is_replica_node(N2) && !world.state.membership().nodes().contains_key(&N2));
+}
+
+#[test]
 fn usage_changes_only_the_load_and_only_in_its_epoch_and_layout() {
     let mut world = world();
     world.run(add_copyset(&[N1, N4, N3]));
