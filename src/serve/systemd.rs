@@ -73,7 +73,10 @@ fn watch(watchdog: &Watchdog<Message>, started: &Receiver<()>) {
         // Sends the probes, which have one interval to complete.
         watchdog.probe(since);
         match started.recv_timeout(interval) {
-            Ok(()) => is_starting = false,
+            Ok(()) => {
+                is_starting = false;
+                hung_for = Duration::ZERO;
+            }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
@@ -86,9 +89,10 @@ fn watch(watchdog: &Watchdog<Message>, started: &Receiver<()>) {
                     false => NotifyState::Watchdog,
                 }]);
             }
-            Some(_) if is_starting => {}
             Some(hung) => {
                 hung_for += interval;
+                let timeout =
+                    if is_starting { Duration::from_micros(STARTUP_EXTENSION_US.into()) } else { timeout };
                 if hung_for > timeout / 2 {
                     tracing::error!(reactor = hung.reactor, waited = ?hung.waited, "a reactor is not responding");
                 }
@@ -98,6 +102,8 @@ fn watch(watchdog: &Watchdog<Message>, started: &Receiver<()>) {
                     );
                     // Another thread writes the log. An orderly shutdown would wait for the hung reactor.
                     std::thread::sleep(interval);
+                    // The memory has keys and data, and a container may permit core dumps. See core(5).
+                    let _ = std::fs::write("/proc/self/coredump_filter", "0");
                     std::process::abort();
                 }
             }
