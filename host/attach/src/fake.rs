@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Barrier, Mutex, MutexGuard, PoisonError};
 
 use uuid::Uuid;
 
@@ -38,6 +38,7 @@ struct State {
     proxies: BTreeMap<SocketAddrV4, Uuid>,
     format_count: usize,
     failing: BTreeSet<String>,
+    pausing: BTreeMap<String, Arc<Barrier>>,
 }
 
 fn device_of(volume_id: Uuid) -> PathBuf {
@@ -105,6 +106,12 @@ impl FakeHost {
         self.state().failing.insert(method.to_owned());
     }
 
+    /// Makes the next call of the [`Host`] method of this name pause. The first wait on the returned barrier ends when the call
+    /// has begun, and the second wait lets the call continue.
+    pub fn pause_next(&self, method: &str) -> Arc<Barrier> {
+        self.state().pausing.entry(method.to_owned()).or_insert_with(|| Arc::new(Barrier::new(2))).clone()
+    }
+
     /// Makes a volume appear to contain data without a file system.
     pub fn set_foreign_data(&self, volume_id: Uuid) {
         self.state().contents.insert(volume_id, None);
@@ -120,6 +127,11 @@ impl FakeHost {
     }
 
     fn enter(&self, method: &str) -> Result<MutexGuard<'_, State>> {
+        let pause = self.state().pausing.remove(method);
+        if let Some(barrier) = pause {
+            barrier.wait();
+            barrier.wait();
+        }
         let mut state = self.state();
         if state.failing.remove(method) {
             return Err(Error::new(ErrorKind::Failed, method, "injected failure"));

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use ashlar_api::VolumeView;
 use ashlar_attach::{
-    Access, Cluster, ErrorKind, Host, KeyDirectory, KeyKind, KeySeed, Mount, NodeId, Transport, VolumeLocks,
-    VolumeOptions,
+    Access, Cluster, ErrorKind, Host, KeyDirectory, KeyKind, KeySeed, Mount, NodeId, Transport, VolumeGuard,
+    VolumeLocks, VolumeOptions,
 };
 use ashlar_share::Shares;
 use tonic::Code;
@@ -50,7 +50,10 @@ pub struct Node {
     machine: Machine,
     shares: Shares,
     settings: NodeSettings,
-    locks: VolumeLocks,
+    /// The volumes for which a call is in flight.
+    calls: VolumeLocks,
+    /// The volumes that a call or the periodic refresh is working on.
+    changes: VolumeLocks,
 }
 
 impl Node {
@@ -67,7 +70,21 @@ impl Node {
     ) -> Self {
         assert_eq!(*host.id(), machine.id.host(), "the controller publishes to the host of the node ID");
         shares.resume();
-        Self { cluster, host, machine, shares, settings, locks: VolumeLocks::default() }
+        Self {
+            cluster,
+            host,
+            machine,
+            shares,
+            settings,
+            calls: Default::default(),
+            changes: Default::default(),
+        }
+    }
+
+    /// Fails with `ABORTED` while another call for the volume is in flight, as the CSI specification asks. A refresh is
+    /// awaited instead, because the orchestrator does not know of it, and would report a failure and back off.
+    fn lock_for_call(&self, id: Uuid) -> Result<[VolumeGuard<'_>; 2]> {
+        Ok([lock(&self.calls, id)?, self.changes.lock(&id.to_string())])
     }
 
     pub(crate) fn node_get_capabilities(
@@ -92,7 +109,7 @@ impl Node {
         let options = volume_options(&request.volume_context)?;
         let capability = Capability::parse(request.volume_capability.as_ref(), &options)?;
         let id = existing_volume_id(&request.volume_id)?;
-        let _guard = lock(&self.locks, id)?;
+        let _guards = self.lock_for_call(id)?;
         self.store_keys(&request.publish_context)?;
         self.attach(id, path, &capability, &options)?;
         Ok(NodeStageVolumeResponse {})
@@ -104,7 +121,7 @@ impl Node {
     ) -> Result<NodeUnstageVolumeResponse> {
         let path = mount_point("staging_target_path", &request.staging_target_path)?;
         if let Some(id) = volume_id(&request.volume_id)? {
-            let _guard = lock(&self.locks, id)?;
+            let _guards = self.lock_for_call(id)?;
             self.unmount(id, path)?;
             self.disconnect(id)?;
         }
@@ -120,7 +137,7 @@ impl Node {
         let capability = Capability::parse(request.volume_capability.as_ref(), &options)?;
         let capability = capability.restrict(request.readonly)?;
         let id = existing_volume_id(&request.volume_id)?;
-        let _guard = lock(&self.locks, id)?;
+        let _guards = self.lock_for_call(id)?;
         if self.settings.no_staging {
             self.store_keys(&request.publish_context)?;
             self.attach(id, target, &capability, &options)?;
@@ -138,7 +155,7 @@ impl Node {
     ) -> Result<NodeUnpublishVolumeResponse> {
         let target = mount_point("target_path", &request.target_path)?;
         if let Some(id) = volume_id(&request.volume_id)? {
-            let _guard = lock(&self.locks, id)?;
+            let _guards = self.lock_for_call(id)?;
             self.unmount(id, target)?;
             // While a container still holds the file system, this fails, which postpones the fencing.
             if self.settings.no_staging {
@@ -175,7 +192,7 @@ impl Node {
         let path = Path::new(required("volume_path", &request.volume_path)?);
         let sizes = Sizes::parse(request.capacity_range.as_ref())?;
         let id = existing_volume_id(&request.volume_id)?;
-        let _guard = lock(&self.locks, id)?;
+        let _guards = self.lock_for_call(id)?;
         self.mount_of(id, path)?;
         let size_bytes = live_volume(&self.cluster, id)?.size_bytes;
         if !sizes.contains(size_bytes) {
@@ -349,7 +366,7 @@ impl Node {
             let refresh = || {
                 // Without the lock, whose holder may be waiting for I/O.
                 self.cluster.disconnect_if_fenced(id, &*self.host)?;
-                lock(&self.locks, id).map_or(Ok(()), |_guard| self.add_paths(id))
+                self.changes.try_lock(&id.to_string()).map_or(Ok(()), |_guard| self.add_paths(id))
             };
             if let Err(error) = refresh() {
                 tracing::warn!(volume = %id, "paths were not refreshed: {}", error.0.message());

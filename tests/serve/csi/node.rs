@@ -1,5 +1,6 @@
 //! The node service.
 
+use std::cell::Cell;
 use std::path::Path;
 
 use ashlar_attach::Host as _;
@@ -104,6 +105,32 @@ async fn cached_writes_are_discarded_only_after_fencing() {
     csi.revoke(&id).await.unwrap();
     csi.unpublish(&id).await.unwrap();
     csi.unstage(&id).await.unwrap();
+    assert_eq!(csi.counts(), [0, 0]);
+}
+
+#[tokio::test]
+async fn call_waits_for_the_periodic_refresh_instead_of_failing() {
+    let fixture = Fixture::new();
+    let csi = fixture.driver("a");
+    let id = csi.volume("v").await;
+    csi.grant(&id, mounted("")).await.unwrap();
+    csi.stage(&id, mounted("")).await.unwrap();
+    let (pause, service) = (csi.host.pause_next("connect"), csi.service.clone());
+    let refresh = std::thread::spawn(move || service.refresh_paths());
+    pause.wait();
+
+    // Of two calls, one is refused because of the other. That shows that the other has arrived during the refresh.
+    let refusals = Cell::new(0);
+    let unstage = async || {
+        let result = csi.unstage(&id).await;
+        if result == Err(Code::Aborted) && refusals.replace(refusals.get() + 1) == 0 {
+            pause.wait();
+        }
+        result
+    };
+    let results = <[_; 2]>::from(tokio::join!(unstage(), unstage()));
+    refresh.join().unwrap();
+    assert!(results.contains(&Ok(())) && refusals.get() == 1, "{results:?}");
     assert_eq!(csi.counts(), [0, 0]);
 }
 
