@@ -88,7 +88,7 @@ pub async fn check_shared(
     }
     Err(Error::invalid(format!(
         "these nodes do not see the directory that node {} has at this path: {}. Any node may have to run a backup, so \
-         mount one shared file system on all nodes, or use S3",
+         mount one shared file system on all nodes and give the node's user the same numeric id on each, or use S3",
         state.membership().node_name(state.local_node()),
         lacking.join(", ")
     )))
