@@ -315,7 +315,7 @@ impl Client {
         let error = Reason::new(ErrorCode::NoResponse, error.to_string())
             .effect(effect)
             .into_error(format!("reach the node at {}", self.base()))
-            .hint("start a node with `ashlar serve`, or specify its address with --api");
+            .hint("run `systemctl start ashlar` or `ashlar serve`, or specify a node's address with --api");
         ClientError { exit_code: EXIT_NO_NODE, detail: Box::new(error) }
     }
 
