@@ -274,16 +274,22 @@ fn set_tls_policy(name: &str, policy: TlsPolicy, global: &Global) -> Result<(), 
     output::show(global.output, &target, |target| format!("TLS is now {} for {name}", target.tls.as_str()))
 }
 
-/// Prints the instructions, with the address by which this client reaches the API in place of a wildcard.
+/// Prints the instructions, with an address of the responding node in place of a wildcard.
 fn connect_help(target: &TargetView, api: &str, global: &Global) -> Result<(), CliError> {
     let mut hosts = Vec::new();
     if !target.hosts.is_empty() {
         hosts = global.client().hosts()?.hosts;
         hosts.retain(|host| target.hosts.contains(&host.name));
     }
+    let mut addresses = target.nvme_addresses.iter().chain(&target.iscsi_addresses);
+    let mut peer = None;
+    if addresses.any(|address| address.ip().is_unspecified()) {
+        let status = global.client().status()?;
+        peer = status.nodes.iter().find(|node| node.id == status.node.id).and_then(|node| node.peer_address);
+    }
     let authority = api.rsplit("://").next().unwrap_or_default().trim_end_matches('/');
     let api = authority.to_socket_addrs().ok().and_then(|mut all| all.next()).map(|address| address.ip());
-    output::show(global.output, &ConnectHelp::of(target, hosts, api), ConnectHelp::text)
+    output::show(global.output, &ConnectHelp::of(target, hosts, peer, api), ConnectHelp::text)
 }
 
 fn delete(name: &str, force: bool, global: &Global) -> Result<(), CliError> {

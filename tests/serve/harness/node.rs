@@ -277,8 +277,14 @@ impl Node {
 
     /// Returns the response to `GET /metrics`.
     pub fn metrics(&self) -> String {
+        self.get("/metrics", "")
+    }
+
+    /// Returns the response to a `GET` of `path`. Each line of the additional `headers` ends with CRLF.
+    pub fn get(&self, path: &str, headers: &str) -> String {
         let mut stream = TcpStream::connect(&self.api).unwrap();
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").unwrap();
+        let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
         let mut text = String::new();
         stream.read_to_string(&mut text).unwrap();
         text

@@ -186,6 +186,26 @@ fn default_access_applies_only_without_a_configuration() {
 }
 
 #[test]
+fn connect_help_names_the_cluster_address_of_a_node_that_listens_on_a_wildcard() {
+    let dir = NodeDir::new();
+    dir.configure(&["0.0.0.0:0"], "127.0.0.1:0");
+    let config = std::fs::read_to_string(dir.config()).unwrap();
+    // `advertise` needs a fixed port. No other test listens on this address, so the port stays free.
+    let peer = std::net::TcpListener::bind("127.0.0.61:0").unwrap().local_addr().unwrap();
+    let cluster = format!("[cluster]\nlisten = \"{peer}\"\nadvertise = \"198.51.100.11:7071\"\n");
+    std::fs::write(dir.config(), config + &cluster).unwrap();
+    let node = dir.start();
+    node.target("vm", &[]);
+    let (code, help) = node.cli(&["target", "connect-help", "vm"]);
+    assert!(code == 0 && help.contains("nvme discover -t tcp -a 198.51.100.11 "), "{help}");
+    // The console shows the response of the API.
+    let token = std::fs::read_to_string(dir.data().join("admin.token")).unwrap();
+    let help =
+        node.get("/v1/targets/vm/connect-help", &format!("authorization: Bearer {}\r\n", token.trim()));
+    assert!(help.contains("nvme discover -t tcp -a 198.51.100.11 "), "{help}");
+}
+
+#[test]
 fn target_is_served_only_on_its_listen_addresses() {
     let dir = NodeDir::new();
     dir.configure(&["127.0.0.1:0", "127.0.0.2:0"], "127.0.0.1:0");

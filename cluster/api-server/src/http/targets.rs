@@ -110,7 +110,8 @@ async fn connect_help(
     let hosts = state.exports().hosts_of(target).filter(|host| tenant.sees(host.name.as_str()));
     let hosts = hosts.map(|host| host_view(&state, &live, host)).collect();
     let target = target_view(&state, &live, target);
-    Ok(Json(ConnectHelp::of(&target, hosts, transport.local_address)))
+    let peer = state.node().and_then(|node| node.profile.peer_address);
+    Ok(Json(ConnectHelp::of(&target, hosts, peer, transport.local_address)))
 }
 
 /// Create a target

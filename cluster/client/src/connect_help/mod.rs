@@ -106,11 +106,20 @@ fn reachable(addresses: &[SocketAddr], node: Option<IpAddr>) -> Vec<SocketAddr> 
 }
 
 impl ConnectHelp {
-    /// Returns the instructions for `target`, which allows `hosts`. `api` is the address at which the caller
-    /// reached the node; it replaces wildcard addresses.
-    pub fn of(target: &TargetView, hosts: Vec<HostView>, api: Option<IpAddr>) -> Self {
+    /// Returns the instructions for `target`, which allows `hosts`.
+    ///
+    /// Only the node that has reported `target` has wildcard addresses in it. They are replaced by `peer`, that node's
+    /// cluster address, which is how the other nodes announce it. If it has none that hosts can reach, they are replaced by
+    /// `api`, the address at which the caller reached the node.
+    pub fn of(
+        target: &TargetView,
+        hosts: Vec<HostView>,
+        peer: Option<SocketAddr>,
+        api: Option<IpAddr>,
+    ) -> Self {
+        let peer = peer.map(|peer| peer.ip()).filter(|ip| !ip.is_loopback());
         let has_wildcard = target.nvme_addresses.iter().chain(&target.iscsi_addresses).any(is_wildcard);
-        let node = api.filter(|_| has_wildcard).and_then(node_address);
+        let node = peer.or_else(|| api.filter(|_| has_wildcard).and_then(node_address));
         let nvme = reachable(&target.nvme_addresses, node);
         let iscsi = reachable(&target.iscsi_addresses, node);
         Self::new(&TargetAccess { target, nvme, iscsi, hosts })
@@ -291,6 +300,21 @@ mod tests {
     }
 
     #[test]
+    fn wildcards_are_replaced_by_the_cluster_address_unless_that_is_loopback() {
+        let target = target(&["0.0.0.0:4420", "10.0.0.12:4420"], &["0.0.0.0:3260"]);
+        let text = |peer: &str, api: &str| {
+            ConnectHelp::of(&target, Vec::new(), peer.parse().ok(), api.parse().ok()).text()
+        };
+        for api in ["127.0.0.1", "192.168.0.11"] {
+            let text = text("10.0.0.11:7071", api);
+            for part in ["tcp -a 10.0.0.11 -s 4420", "10.0.0.11:3260"] {
+                assert!(text.contains(part) && !text.contains(api), "{part} in {text}");
+            }
+        }
+        assert!(text("127.0.0.1:7071", "192.168.0.11").contains("tcp -a 192.168.0.11 -s 4420"));
+    }
+
+    #[test]
     fn notes_list_missing_setup_steps() {
         let notes = help(&["10.0.0.11:4420"], None).notes.join("\n");
         assert!(notes.contains("ashlar target attach vm VOLUME"), "{notes}");
@@ -337,7 +361,7 @@ mod tests {
         (target.rdma_addresses, target.tls) = (vec!["10.1.0.11:4420".parse().unwrap()], TlsPolicy::Optional);
         let plain = HostView { nqn: Some("nqn.2014-08.org.example:a".into()), ..host("a", ChapMode::None) };
         let secure = HostView { name: "b".into(), tls: true, ..plain.clone() };
-        let text = ConnectHelp::of(&target, vec![plain, secure.clone()], None).text();
+        let text = ConnectHelp::of(&target, vec![plain, secure.clone()], None, None).text();
         let (_, rdma) = text.split_once("NVMe/RDMA").unwrap();
         assert!(
             rdma.contains("  nvme connect -t rdma -a 10.1.0.11 -s 4420 -n nqn.2026-11.io.ashlar:vm\n"),
@@ -347,7 +371,7 @@ mod tests {
             rdma.contains("modprobe nvme-rdma") && rdma.contains("-p RDMA") && !rdma.contains("tls"),
             "{text}"
         );
-        assert!(!ConnectHelp::of(&target, vec![secure], None).text().contains("RDMA"));
+        assert!(!ConnectHelp::of(&target, vec![secure], None, None).text().contains("RDMA"));
     }
 
     #[test]

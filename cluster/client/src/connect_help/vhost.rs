@@ -83,7 +83,7 @@ mod tests {
         assert!(systems(&target, std::slice::from_ref(&one)).is_empty());
         target.vhost_directory = Some("/run/v".into());
         assert!(systems(&target, &[]).is_empty());
-        let text = ConnectHelp::of(&target, vec![one.clone()], None).text();
+        let text = ConnectHelp::of(&target, vec![one.clone()], None, None).text();
         let path = "/run/v/a/00000000-0000-0000-0000-000000000001.sock";
         for part in [
             format!("  -chardev socket,id=ashlar3,path={path},reconnect-ms=200 -device vhost-user-blk-pci,"),
@@ -94,7 +94,7 @@ mod tests {
         ] {
             assert!(text.contains(&part), "{part} in {text}");
         }
-        assert!(ConnectHelp::of(&target, vec![one, two], None).text().contains("/run/v/HOST/"));
+        assert!(ConnectHelp::of(&target, vec![one, two], None, None).text().contains("/run/v/HOST/"));
         assert_eq!([25, 26, 702].map(disk_letters), ["z", "aa", "aaa"]);
     }
 }
