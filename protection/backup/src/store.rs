@@ -127,10 +127,7 @@ impl Store {
         };
         let opened =
             if create { std::fs::create_dir_all(directory) } else { std::fs::read_dir(directory).map(drop) };
-        // Errors reach confined tokens, which must not learn the URL.
-        opened.map_err(|error| {
-            Error::Unavailable(format!("cannot open the repository's directory: {error}"))
-        })?;
+        opened.map_err(|error| cannot_open(&error))?;
         let objects = Arc::new(LocalFileSystem::new_with_prefix(directory)?.with_fsync(true));
         Ok(new(objects, Some(directory.into())))
     }
@@ -308,6 +305,19 @@ fn bucket(location: &BackupLocation) -> Result<Arc<dyn ObjectStore>> {
     Ok(Arc::new(PrefixStore::new(builder.build()?, prefix)))
 }
 
+/// Reports that a repository's directory cannot be opened or created. Errors reach confined tokens, which must not learn
+/// the URL.
+fn cannot_open(error: &std::io::Error) -> Error {
+    let advice = match error.kind() {
+        ErrorKind::PermissionDenied => {
+            ". The directory must exist and belong to the node's user, who must be able to enter its parents"
+        }
+        ErrorKind::ReadOnlyFilesystem => ". Use a directory on a file system that the node can write to",
+        _ => "",
+    };
+    Error::of_directory(error, format!("cannot open the repository's directory: {error}{advice}"))
+}
+
 fn is_empty(directory: &std::path::Path) -> std::io::Result<bool> {
     Ok(std::fs::read_dir(directory)?.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found")))
 }
@@ -316,10 +326,7 @@ fn make_private(directory: &std::path::Path, contents: Contents) -> Result<()> {
     // With an access control list, the bits of the group limit all its entries.
     const GROUP_AND_OTHERS: u32 = 0o077;
     const STICKY: u32 = 0o1000;
-    let status = || {
-        std::fs::metadata(directory)
-            .map_err(|error| Error::Unavailable(format!("cannot open the repository's directory: {error}")))
-    };
+    let status = || std::fs::metadata(directory).map_err(|error| cannot_open(&error));
     let mut metadata = status()?;
     if metadata.mode() & GROUP_AND_OTHERS != 0 {
         // A node that runs as root must not lock all users out of a directory such as /tmp or /srv.
@@ -362,6 +369,16 @@ fn try_lock(path: &std::path::Path) -> std::result::Result<File, TryLockError> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_directory_that_cannot_be_created_is_not_taken_for_an_outage() {
+        // Not even root can create a directory in sysfs.
+        let location = super::BackupLocation { url: "file:///sys/ashlar".into(), ..Default::default() };
+        let error = super::Store::connect(&location, true).err().unwrap();
+        assert!(matches!(error, super::Error::Refused(..)), "{error:?}");
+        let denied = super::cannot_open(&super::ErrorKind::PermissionDenied.into()).into_api("add");
+        assert!(denied.cause.contains("node's user") && denied.hint.is_empty(), "{denied:?}");
+    }
+
     #[test]
     fn a_directory_whose_mode_cannot_change_is_refused() {
         // Not even root can change the mode of a process's directory.
