@@ -287,6 +287,21 @@ fn configured_devices_that_are_late_are_reported_and_then_added() {
 }
 
 #[test]
+fn a_configured_disk_of_an_earlier_cluster_is_erased_on_request() {
+    let (earlier, dir) = (NodeDir::new(), NodeDir::new());
+    let disk = earlier.path("disk");
+    configure(&earlier, &[&disk]);
+    earlier.start().stop();
+    let config = fs::read_to_string(dir.config()).unwrap();
+    fs::write(dir.config(), format!("{config}[[device]]\npath = {disk:?}\n")).unwrap();
+    let node = dir.start();
+    let remedy = node.await_remedy(&codes::devices::DEVICE_NOT_ADDED, 3);
+    assert!(node.client.devices().unwrap().devices.is_empty());
+    remedy.follow(&node, &[("PATH", text(&disk))]);
+    create_and_fill(&node);
+}
+
+#[test]
 fn a_node_is_ready_only_with_all_configured_devices() {
     let dir = NodeDir::new();
     let files: Vec<_> = (0..6).map(|number| dir.path(&format!("disk{number}"))).collect();

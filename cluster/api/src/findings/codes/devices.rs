@@ -67,5 +67,8 @@ definitions! {
      device or volume. The node has not modified the disk. `ashlar device add` can add a disk that the node does not \
      add by itself.",
     remedy "If the disk is absent, connect it, or mount its file system. The node then adds the disk by itself." [],
-    remedy "Correct or delete the disk's [[device]] entry, and reload the node's configuration." [];
+    remedy "Correct or delete the disk's [[device]] entry, and reload the node's configuration." [],
+    remedy "If the disk holds only data that nobody needs, such as that of an earlier cluster, erase and add it. This \
+            destroys all data on the disk, and cannot be undone."
+        ["ashlar device add PATH --node {node} --force"];
 }
