@@ -60,6 +60,9 @@ pub(crate) struct Options {
     pub drop_newer: bool,
 }
 
+const STATUS_JOINING: &str = "joining the cluster: connecting to the cluster address of a member";
+const STATUS_NO_QUORUM: &str = "waiting for a quorum of the cluster";
+
 /// Runs a node until it receives a stop signal.
 pub(crate) fn run(config: &Config, startup: Startup, options: &Options) -> ExitCode {
     let resources = Resources::acquire();
@@ -109,7 +112,7 @@ fn serve(
     let machine = machine.map_err(|reason| reason.into_error("start the node"))?;
     let manager = ServiceManager::start(machine.watchdog())
         .map_err(|error| failed("start the watchdog thread", &error))?;
-    manager.status("waiting for a quorum of the cluster");
+    manager.status(if matches!(startup, Startup::Join(_)) { STATUS_JOINING } else { STATUS_NO_QUORUM });
     let mut registry = Registry::default();
     log.register(&mut registry);
     let control_metrics = ControlMetrics::register(&mut registry);
@@ -119,6 +122,7 @@ fn serve(
     key_reader.configure(&config.security).map_err(|error| failed("start the master key thread", &error))?;
     let setup = ControlSetup { store, config: control_config, startup, metrics: control_metrics };
     let Some(node) = NodeHandle::spawn(&machine, settings, setup, &mut signals)? else { return Ok(()) };
+    manager.status(STATUS_NO_QUORUM);
     let metrics = NodeMetrics::new(registry, node.counters.clone(), machine.reactor_stats());
     let backups = ashlar_backup::Service::start(node.control.clone())
         .map_err(|error| failed("start the backup thread", &error))?;

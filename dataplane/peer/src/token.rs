@@ -91,6 +91,11 @@ impl JoinToken {
         Self { cluster, ca_pin: sha256(&ca_certificate.0), secret, servers, keys }.checked()
     }
 
+    /// Returns the addresses of the token's servers, in the order in which a joiner tries them.
+    pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.servers.iter().map(|(_, address)| *address)
+    }
+
     /// Returns the pinned keys of the token's servers.
     #[must_use]
     pub fn keys(&self) -> &BTreeMap<NodeId, PublicKey> {

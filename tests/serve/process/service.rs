@@ -152,6 +152,22 @@ fn startup_is_extended_while_the_cluster_does_not_answer() {
 }
 
 #[test]
+fn a_join_that_reaches_no_member_is_reported_as_a_join() {
+    let (first, second) = (NodeDir::new(), NodeDir::new());
+    for dir in [&first, &second] {
+        append(dir, "[reactors]\ncores = 1\n[cluster]\nlisten = \"127.0.0.1:0\"\n");
+    }
+    let (member, (manager, mut command)) = (first.start(), Manager::new(&second));
+    command.env("ASHLAR_JOIN_TOKEN", cli_ok(&member, &["cluster", "join-token"]));
+    member.stop();
+    let mut joiner = command.stderr(Stdio::null()).spawn().unwrap();
+    let seen = manager.until("STATUS=");
+    joiner.kill().unwrap();
+    joiner.wait().unwrap();
+    assert!(seen.contains("STATUS=joining the cluster"), "{seen}");
+}
+
+#[test]
 fn sighup_applies_a_valid_file_and_names_the_keys_that_need_a_restart() {
     let dir = NodeDir::new();
     let (manager, command) = Manager::new(&dir);

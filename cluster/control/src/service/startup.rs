@@ -15,7 +15,7 @@ use super::{HealingConfig, Storage};
 use crate::machine::{ControlMachine, NodeDetails};
 use crate::store::{self, Store};
 use ashlar_env::{Env, Rng};
-use ashlar_member::{JoinToken, Member, Profile, Start, StartError};
+use ashlar_member::{ConnectionError, JoinToken, Member, Profile, Start, StartError};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, Change, KeyRing, Name, NodeChange, NodeProfile,
     NodeReport, NodeRole, State, TargetPrefix,
@@ -101,6 +101,10 @@ pub(super) async fn start_member<E: Env>(
         Startup::Rebuild => "rebuild the quorum".to_owned(),
         Startup::Restore(_) => "restore the control state".to_owned(),
     };
+    let token_addresses: Vec<_> = match &startup {
+        Startup::Join(token) => token.addresses().map(|address| address.to_string()).collect(),
+        _ => Vec::new(),
+    };
     let start = match startup {
         Startup::Normal => Start::Create(
             ControlMachine::new(State::default().limited_to(*config.versions.end()))
@@ -130,6 +134,13 @@ pub(super) async fn start_member<E: Env>(
         StartError::Listen(..) => {
             ApiError::new(ApiErrorKind::InUse, "listen for other nodes", error.to_string())
                 .hint("check [cluster] listen; `ss -ltnp` shows the ports that are in use")
+        }
+        StartError::Join(cause @ (ConnectionError::Net(_) | ConnectionError::ConnectTimeout)) => {
+            ApiError::new(ApiErrorKind::Failed, request, cause.to_string()).hint(format!(
+                "check that a member is running at {}, and that no firewall blocks that TCP port; then start this \
+                 node again with the token",
+                token_addresses.join(" or ")
+            ))
         }
         StartError::Join(cause) => ApiError::new(ApiErrorKind::Failed, request, cause.to_string()),
         StartError::Invalid(_) => ApiError::new(ApiErrorKind::Invalid, request, error.to_string()),

@@ -240,6 +240,18 @@ fn node_without_a_quorum_does_not_open_its_storage() {
 }
 
 #[test]
+fn a_join_that_reaches_no_member_suggests_the_firewall() {
+    simulate(1, async |cluster| {
+        let token = cluster.token(0).await;
+        let address = token.addresses().next().unwrap().to_string();
+        (0..3).for_each(|node| cluster.crash(node));
+        cluster.start(3, Startup::Join(token));
+        let error = cluster.error(3).await;
+        assert!(error.hint.contains(&address) && error.hint.contains("firewall"), "{error:?}");
+    });
+}
+
+#[test]
 fn duplicate_names_foreign_nodes_and_copied_directories_are_refused() {
     simulate(6, async |cluster| {
         // This is also how a node with a wiped data directory appears.
