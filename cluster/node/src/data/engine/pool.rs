@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::remote::PoolServer;
-use ashlar_engine::store::pool::{Pool, PoolDevice};
+use ashlar_engine::store::pool::{Pool, PoolDevice, PoolError};
 use ashlar_engine::store::{Attachment, BackingReport, reserve_slots};
 use ashlar_env::Spawn;
 use ashlar_state::{DeviceClass, State};
@@ -116,8 +116,10 @@ impl<P: Platform> DevicePool<P> {
     /// Removes `device` from the pool, whatever chunks it holds. Waits until its driver has released the disk, if that is
     /// idle.
     pub async fn remove(&self, device: Uuid) {
-        if let Err(error) = self.chunks().remove(device, true) {
-            tracing::warn!(%device, "cannot close device: {error}");
+        match self.chunks().remove(device, true) {
+            // The device of a dead disk has left the pool already, or was never opened.
+            Ok(_) | Err(PoolError::Unknown { .. }) => {}
+            Err(error) => tracing::warn!(%device, "cannot close device: {error}"),
         }
         self.pool.wait_for_removals().await;
     }
