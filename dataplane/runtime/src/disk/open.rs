@@ -70,7 +70,7 @@ pub enum OpenError {
         path: PathBuf,
     },
     /// The device cannot be opened for writing.
-    #[error("{path}: cannot be opened for writing ({source}); fix its permissions, or use it read-only")]
+    #[error("{path}: cannot be opened ({source}); {}", access_advice(source))]
     NotWritable {
         /// The device path.
         path: PathBuf,
@@ -117,6 +117,17 @@ pub enum OpenError {
         /// The OS error.
         source: io::Error,
     },
+}
+
+/// Returns what to do about the `source` of [`OpenError::NotWritable`].
+fn access_advice(source: &io::Error) -> &'static str {
+    match source.kind() {
+        ErrorKind::PermissionDenied => {
+            "give the node's user permission to read and write it. A disk needs a udev rule for that: see \
+             \"Permissions\" in the manual's chapter on devices"
+        }
+        _ => "make it writable, or use another disk",
+    }
 }
 
 impl OpenError {
@@ -467,5 +478,18 @@ fn direct_alignment(file: &File, metadata: &std::fs::Metadata) -> Option<Alignme
             let block = u32::try_from(metadata.blksize()).ok().filter(|&bytes| fits(bytes))?;
             Some(Alignment { memory_bytes: block, offset_bytes: block.max(CACHED_BLOCK_BYTES) })
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_permission_is_blamed_on_udev() {
+        let message = |code| open_error("/dev/sdb".as_ref(), io::Error::from_raw_os_error(code)).to_string();
+        let (denied, protected) = (message(libc::EACCES), message(libc::EROFS));
+        assert!(denied.contains("udev rule") && !denied.contains("read-only"), "{denied}");
+        assert!(protected.contains("make it writable") && !protected.contains("udev"), "{protected}");
     }
 }
