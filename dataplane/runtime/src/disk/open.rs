@@ -334,9 +334,8 @@ fn select_backend(
     options: OpenOptions,
 ) -> Result<(Opened, Option<String>), OpenError> {
     let found = match options {
-        OpenOptions { passthrough: false, .. } => Err(Unsuitable::Reason(
-            "passthrough was not requested (set `backend = \"auto\"` or use the /dev/ng* path)".into(),
-        )),
+        // The requested backend is no fallback.
+        OpenOptions { passthrough: false, .. } => return Ok((Opened::Kernel(block), None)),
         // Other processes may write to it through the page cache.
         OpenOptions { read_only: true, .. } => {
             Err(Unsuitable::Reason("the device is opened read-only".into()))
