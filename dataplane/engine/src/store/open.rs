@@ -235,16 +235,17 @@ pub(super) async fn is_first_superblock<D: Disk>(disk: &D, superblock: Superbloc
 fn choose(first: SuperblockRead, second: SuperblockRead) -> Result<(Superblock, Option<String>), OpenError> {
     use SuperblockRead::{Invalid as Bad, Superblock as Good, Unreadable};
     match (&first, &second) {
-        (Good(superblock), other) => Ok((*superblock, (*other != first).then(|| other.text()))),
-        (other, Good(superblock)) => Ok((*superblock, Some(other.text()))),
+        // A later release that converts the device may have crashed between the two copies. The other copy is then outdated.
         (&Bad(DecodeError::Newer(found)), _) | (_, &Bad(DecodeError::Newer(found))) => {
             Err(OpenError::Newer { found })
         }
-        (&Bad(DecodeError::Older(found)), _) | (_, &Bad(DecodeError::Older(found))) => {
-            Err(OpenError::Older { found })
-        }
         (&Bad(DecodeError::Features(bits)), _) | (_, &Bad(DecodeError::Features(bits))) => {
             Err(OpenError::UnknownFeatures { bits })
+        }
+        (Good(superblock), other) => Ok((*superblock, (*other != first).then(|| other.text()))),
+        (other, Good(superblock)) => Ok((*superblock, Some(other.text()))),
+        (&Bad(DecodeError::Older(found)), _) | (_, &Bad(DecodeError::Older(found))) => {
+            Err(OpenError::Older { found })
         }
         (Bad(DecodeError::Blank), Bad(DecodeError::Blank)) => Err(OpenError::NotFormatted),
         (Bad(DecodeError::Blank | DecodeError::Magic), Bad(DecodeError::Blank | DecodeError::Magic)) => {
@@ -605,13 +606,19 @@ mod tests {
             DecodeError::Blank,
             DecodeError::Magic,
             DecodeError::Checksum,
-            DecodeError::Newer(9),
+            DecodeError::Older(9),
             DecodeError::Field("x"),
         ] {
             assert_eq!(choose(good(), bad(other)), Ok((superblock, Some(other.to_string()))));
             assert_eq!(choose(bad(other), good()), Ok((superblock, Some(other.to_string()))));
         }
         let error = |a, b| choose(a, b).unwrap_err();
+        for (later, refusal) in [
+            (DecodeError::Newer(101), OpenError::Newer { found: 101 }),
+            (DecodeError::Features(8), OpenError::UnknownFeatures { bits: 8 }),
+        ] {
+            assert_eq!([error(good(), bad(later)), error(bad(later), good())], [refusal.clone(), refusal]);
+        }
         assert_eq!(error(bad(DecodeError::Blank), bad(DecodeError::Blank)), OpenError::NotFormatted);
         assert_eq!(error(bad(DecodeError::Magic), bad(DecodeError::Blank)), OpenError::Foreign);
         assert_eq!(error(bad(DecodeError::Blank), bad(DecodeError::Magic)), OpenError::Foreign);

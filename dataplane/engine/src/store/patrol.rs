@@ -14,7 +14,7 @@ use super::StoreInner;
 use super::chunk::restore_open_header;
 use super::device::Side;
 use crate::chunks::StoreError;
-use crate::format::store::{FencePage, PAGE_BYTES, Superblock};
+use crate::format::store::{DecodeError, FencePage, PAGE_BYTES, Superblock};
 
 /// The number of open chunks whose headers one patrol verifies.
 const CHUNKS_PER_PATROL: usize = 2;
@@ -27,7 +27,7 @@ const OVERWRITTEN: &str = "another program has overwritten the start or the end 
 enum Condition {
     Intact,
     Damaged,
-    /// The superblock of another device.
+    /// The superblock of another device, or one that a later release has written.
     Foreign,
 }
 
@@ -87,7 +87,7 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
         let own = self.superblock.get();
         let read = async |at| -> Result<_, StoreError> {
             let found = match self.device.disk.read(at, self.device.page().await).await {
-                Ok(page) => page.first_chunk().and_then(|bytes| Superblock::decode(bytes).ok()),
+                Ok(page) => page.first_chunk().map(Superblock::decode),
                 // A write replaces a bad sector.
                 Err(DiskError::Medium(_)) => None,
                 Err(error) => {
@@ -98,8 +98,9 @@ impl<E: Env, D: Disk> StoreInner<E, D> {
                 }
             };
             let condition = match found {
-                Some(found) if found == own => Condition::Intact,
-                Some(found) if found.device != own.device => Condition::Foreign,
+                Some(Ok(found)) if found == own => Condition::Intact,
+                Some(Ok(found)) if found.device != own.device => Condition::Foreign,
+                Some(Err(DecodeError::Newer(_) | DecodeError::Features(_))) => Condition::Foreign,
                 _ => Condition::Damaged,
             };
             Ok((at, condition))

@@ -218,6 +218,31 @@ fn one_good_superblock_is_enough() {
     }
 }
 
+/// A later release has crashed between the two superblocks while it converted the device.
+#[test]
+fn one_superblock_of_a_later_release_keeps_the_device_closed() {
+    for page in [0, plan().size_bytes - PAGE] {
+        let reseal = move |at, value| {
+            async move |env: SimEnv, disk| {
+                change(&env, disk, page, &|b: &mut [u8]| resealed(b, at, value)).await
+            }
+        };
+        assert_open_fails(reseal(12, 199), OpenError::Newer { found: 199 });
+        assert_open_fails(reseal(17, 1), OpenError::UnknownFeatures { bits: 0x100 });
+    }
+}
+
+#[test]
+fn the_patrol_does_not_overwrite_a_superblock_of_a_later_release() {
+    fault_free(|env, disk| async move {
+        let store = format(&env, disk).await;
+        change(&env, disk, 0, &|b: &mut [u8]| resealed(b, 12, 199)).await;
+        store.probe().await;
+        assert!(store.failure().is_some());
+        assert_eq!(open(&env, disk).await.err(), Some(OpenError::Newer { found: 199 }));
+    });
+}
+
 /// Creates a store with a sealed chunk in slot 0, an open chunk in slot 1, and a fence.
 async fn filled(env: &SimEnv, disk: DiskId) {
     let store = format(env, disk).await;
