@@ -81,10 +81,10 @@ pub(crate) fn to_api_error(error: &StorageError, request: impl Into<String>) -> 
         }
         StorageErrorKind::Corrupt => (
             ErrorCode::Failed,
-            "on a single node, restore the file from a backup. Newer volumes and snapshots remain on the \
-             devices, and `ashlar status` then shows how to proceed. Keep this file and do not format the \
-             devices, because their volumes cannot be served without a control state. Pass-through volumes' \
-             disks are unaffected",
+            "the volumes remain on the devices, so do not format them. Move the data directory away, and keep it. If the rest of \
+             the cluster is running, start this node with --join-file. Otherwise start it with --recover, which reads the \
+             control state from the devices, or with --restore and a backup of the control state. See the manual's \
+             chapter Recovery",
         ),
         StorageErrorKind::Version => (
             ErrorCode::Failed,
