@@ -231,6 +231,8 @@ enums! {
         1 => Gc {},
         2 => Log {},
         3 => Switch {},
+        4 => FreeingGc {},
+        5 => FreeingSwitch {},
     }
     Inventory {
         1 => Complete {},

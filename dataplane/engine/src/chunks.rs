@@ -91,8 +91,13 @@ pub enum Reserve {
     None,
     /// The share of the chunk's kind. For checkpoints, compaction and operations that free space.
     Gc,
-    /// All but the last slots. For the segment of a switch after which the lane needs a checkpoint to free any slot.
+    /// For the segment of a switch after which the lane needs a checkpoint to free any slot.
     Switch,
+    /// Like `Gc`, and also the slots that are kept for a *freeing* lane: one that deletes a volume or a snapshot, or that has
+    /// more garbage than its new segments take.
+    FreeingGc,
+    /// Like `Switch`, for a freeing lane.
+    FreeingSwitch,
     /// Also the last slots. For a log segment that lets the lane free slots at once: that of a checkpoint's marker, or that of
     /// a switch after which the lane deletes garbage.
     Log,
@@ -102,6 +107,15 @@ impl Reserve {
     /// Returns the part for an ordinary segment of `kind`. All kinds but the log serve to free space.
     pub(crate) const fn of(kind: SegmentKind) -> Self {
         if matches!(kind, SegmentKind::Log) { Self::None } else { Self::Gc }
+    }
+
+    /// Returns the part that a freeing lane gets instead of this one.
+    pub(crate) const fn for_freeing_lane(self) -> Self {
+        match self {
+            Self::Gc => Self::FreeingGc,
+            Self::Switch => Self::FreeingSwitch,
+            other => other,
+        }
     }
 }
 

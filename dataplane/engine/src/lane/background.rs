@@ -12,9 +12,10 @@ use crate::lane::base::Base;
 use crate::lane::checkpoint::Checkpointer;
 use crate::lane::compaction::address_rewrite::Readdresser;
 use crate::lane::compaction::garbage_collection::Compactor;
-use crate::lane::compaction::victims::{VictimSelector, Victims};
+use crate::lane::compaction::victims::{Garbage, VictimSelector, Victims};
 use crate::lane::defragmentation::Defragmenter;
 use crate::lane::erasure::Encoder;
+use crate::lane::integrity::census::Census;
 use crate::lane::integrity::rebuild::Rebuilder;
 use crate::lane::requests::{Request, Requests};
 use crate::lane::reservation::SpaceReservation;
@@ -24,6 +25,7 @@ use crate::lane::space::headroom::Headroom;
 use crate::lane::space::watermarks::FreeSpace;
 use crate::lane::space::write_throttle::WriteThrottle;
 use crate::log::{LogError, Sink};
+use crate::store::SEGMENTS_TO_FREE_SPACE;
 
 /// Back-off after a round failed for lack of space.
 const OUT_OF_SPACE_BACKOFF: Duration = Duration::from_millis(10);
@@ -51,6 +53,7 @@ pub(crate) struct Scheduler<E: Env, C: Chunks> {
     reclaimer: Rc<Reclaimer<E, C>>,
     rebuilder: Rc<Rebuilder<E, C>>,
     defragmenter: Rc<Defragmenter<E, C>>,
+    census: Rc<Census<E, C>>,
 }
 
 impl<E: Env, C: Chunks> Scheduler<E, C> {
@@ -71,6 +74,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
         reclaimer: &Rc<Reclaimer<E, C>>,
         rebuilder: &Rc<Rebuilder<E, C>>,
         defragmenter: &Rc<Defragmenter<E, C>>,
+        census: &Rc<Census<E, C>>,
     ) -> Self {
         Self {
             base: Rc::clone(base),
@@ -88,6 +92,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
             reclaimer: Rc::clone(reclaimer),
             rebuilder: Rc::clone(rebuilder),
             defragmenter: Rc::clone(defragmenter),
+            census: Rc::clone(census),
         }
     }
 
@@ -128,7 +133,9 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
                 continue;
             }
             let round = self.requests.begin_round();
+            self.base.segments.set_space_to_free(self.has_space_to_free());
             let result = self.round_with_enough_stores(round.wants_full_checkpoint, round.wants_space).await;
+            self.base.segments.set_space_to_free(self.has_space_to_free());
             match &result {
                 // A lack of space or of replicas is not fatal. The waiters learn of it from the round's result.
                 Ok(())
@@ -145,12 +152,22 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
         }
     }
 
+    /// Returns true if the lane has deletions to complete, or garbage that outweighs the segments that it may have to open.
+    fn has_space_to_free(&self) -> bool {
+        let garbage_segments = || {
+            let Garbage { replica_bytes, stripe_bytes, .. } = self.census.garbage();
+            (replica_bytes + stripe_bytes) / u64::from(self.base.segments.segment_bytes())
+                + self.base.state().dead_segment_count() as u64
+        };
+        let has_deletions = self.base.state().has_pending_deletions();
+        has_deletions || (self.space.is_low_on_space() && garbage_segments() >= SEGMENTS_TO_FREE_SPACE.into())
+    }
+
     fn is_due(&self) -> bool {
         let logged_bytes = self.base.shared.logged_bytes.get();
         self.requests.is_any_pending()
             || logged_bytes >= self.budget.checkpoint_bytes()
             || self.base.log().run_count() > RUNS_PER_CHECKPOINT_MAX
-            || self.base.log().awaits_checkpoint()
             || self.base.state().has_pending_deletions()
             || self.base.state().needs_recount()
             // A checkpoint may reveal garbage, so it is written even if no victim is known.

@@ -161,8 +161,6 @@ ashlar_env::planted_bugs! {
         no_sweep_before_switch,
         /// Every switch may take the last slots of a store.
         any_switch_takes_last_slots,
-        /// On a full pool, operations continue however many runs the log has.
-        unlimited_runs_when_full,
         /// A switch retains the runs without operations.
         keep_empty_runs,
         /// The assertions that the other bugs trip are skipped, so that a test can show that its own checks find them.

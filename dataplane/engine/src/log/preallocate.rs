@@ -88,11 +88,6 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         self.shared().state.borrow().record.runs.len()
     }
 
-    /// Returns true if the log rejects all operations until a checkpoint has freed its ended runs.
-    pub(crate) fn awaits_checkpoint(&self) -> bool {
-        self.shared().awaits_checkpoint(&self.shared().state.borrow())
-    }
-
     /// Returns the segment that is being written.
     #[must_use]
     pub fn segment(&self) -> SegmentId {

@@ -21,16 +21,12 @@ use crate::format::record::{
     control_checksum, encode_header,
 };
 use crate::ids::TagKey;
-use crate::segment::Replica;
 
 /// Placeholder volume, blocks and checksums for an operation without data.
 const NO_DATA: (u32, &BlockNumbers, &[BlockChecksum]) = (0, &BlockNumbers::From(0), &[]);
 
 /// The number of segments that operations may take from the stores' reserve until a checkpoint frees them.
 const RESERVE_SEGMENTS_MAX: usize = 3;
-
-/// The number of runs since the last checkpoint beyond which a log on a full pool takes no operations.
-const FULL_POOL_RUNS_MAX: usize = 3;
 
 /// While the pool is full, operations leave the size of a segment divided by this to the markers of checkpoints, without
 /// which the lane frees nothing.
@@ -190,7 +186,6 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                     return Step::Marker(root, request);
                 }
             }
-            Item::Op(..) if self.awaits_checkpoint(&state) => return reject_in_order(&mut state),
             Item::Op(op, _) if op.takes_space() && state.full => {
                 // Wait for the allocation in flight, or a caller that has just freed space would keep
                 // failing.
@@ -234,18 +229,6 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             state.exhausted = None;
         }
         if is_exhausted || !has_share { reject_in_order(&mut state) } else { Step::Preallocate(reserve) }
-    }
-
-    /// Returns true if the log takes no operation before the next checkpoint, because its runs use up the reserve.
-    ///
-    /// Each takeover takes a slot for its run, and frees the previous run only if that run has no operation. Without this limit, a
-    /// series of owners that each log one unmap and crash would leave no slot for the checkpoint that frees their runs.
-    #[inline]
-    pub fn awaits_checkpoint(&self, state: &State<C::Chunk>) -> bool {
-        let is_full = |replica: &Replica<_>| self.segments.store(replica.store_number).info().free == 0;
-        state.record.runs.len() > FULL_POOL_RUNS_MAX
-            && state.current.replicas.iter().any(is_full)
-            && !self.config.planted.unlimited_runs_when_full()
     }
 
     /// Returns the bytes that operations may still take in the current segment, and in the tail. A switch writes the

@@ -122,6 +122,7 @@ impl<C: Chunks> Segments<C> {
     ) -> Result<Replicas<C::Chunk>, ReplicaError> {
         self.assert_fenced(epoch, store_set);
         let secret = self.inner.secrets.get().secret_of(segment);
+        let reserve = self.inner.freeing.grant(reserve);
         let create = |store_number: u8| {
             let store = self.store(store_number);
             let id = self.chunk_id(segment, kind, store_number);

@@ -17,6 +17,7 @@ mod degraded;
 mod delete;
 mod failover;
 mod fencing;
+mod freeing;
 mod lists;
 mod placement;
 mod redundancy;
@@ -44,6 +45,7 @@ use degraded::DecodeBuffers;
 use failover::ReadWatchdog;
 use smallvec::SmallVec;
 
+use self::freeing::Freeing;
 use crate::chunks::{
     Chunk, ChunkStat, Chunks, StoreError, heap_buffer, revision_of, select_chunks_from, timeout_error,
 };
@@ -127,6 +129,7 @@ struct Inner<C: Chunks> {
     watchdog: ReadWatchdog,
     /// One chunk for each newly unresponsive device that is not being probed yet.
     unprobed: RefCell<Vec<C::Chunk>>,
+    freeing: Freeing,
 }
 
 impl<C: Chunks> Inner<C> {
@@ -355,6 +358,7 @@ impl<C: Chunks> Segments<C> {
             decode_buffers: DecodeBuffers::new(make_pool),
             watchdog: ReadWatchdog::default(),
             unprobed: RefCell::default(),
+            freeing: Freeing::default(),
         };
         Self { inner: Rc::new(inner) }
     }

@@ -74,8 +74,8 @@ use ashlar_env::sync::{DetachOnDrop, Detacher, WaitList};
 use ashlar_env::{Disk, Env, Instant};
 use uuid::Uuid;
 
-pub(crate) use self::reserve::compaction_slots;
 pub use self::reserve::reserve_slots;
+pub(crate) use self::reserve::{SEGMENTS_TO_FREE_SPACE, compaction_slots};
 use crate::chunks::{ChunkStat, Chunks, Reserve, StoreError, StoreInfo};
 use crate::format::store::{Content, FenceEntry, Label, SlotHeader, Superblock};
 use crate::ids::{ChunkId, Epoch, LaneKey, SegmentKind, SegmentSecret};
@@ -129,7 +129,7 @@ pub(crate) struct StoreInner<E, D> {
     /// Slots that compaction has borrowed and not yet returned. They count towards the reserve, so that other
     /// writers keep the free space they had.
     borrowed_slots: Cell<u32>,
-    /// The chunk that was last granted with [`Reserve::Switch`] or [`Reserve::Log`], and when.
+    /// The chunk that was last granted to a switch or a marker, and when.
     last_log_grant: Cell<Option<(ChunkId, Instant)>>,
     /// Number of chunk creations that were requested since the store was opened.
     creations: Cell<u64>,
@@ -354,8 +354,10 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     ) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
         let (withheld, priority) = match reserve {
             Reserve::None => (self.inner.withheld_slots(), Priority::Data),
-            Reserve::Gc => (self.inner.withheld_from(id.kind), Priority::of(id.kind)),
-            Reserve::Switch | Reserve::Log => {
+            Reserve::Gc | Reserve::FreeingGc => {
+                (self.inner.withheld_from(id.kind, reserve), Priority::of(id.kind))
+            }
+            Reserve::Switch | Reserve::FreeingSwitch | Reserve::Log => {
                 (self.inner.admit_log(id, reserve), self.inner.log_priority(id, epoch))
             }
         };
@@ -370,7 +372,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             inner.released.notify();
             let created = created?;
             if priority != Priority::Data {
-                inner.count_taken(label.id.kind);
+                inner.count_taken(label.id.kind, reserve);
             }
             Ok(LocalChunk::new(&inner, &created))
         })

@@ -1,10 +1,22 @@
 //! The GC reserve: slots set aside for checkpoints, compaction and changes that free space.
 //!
-//! Only a log segment that lets its lane free slots at once may take the last slots. Checkpoints and other switches may use the rest
-//! of the reserve, and other work only a part of it. `tests/models/space.pml` shows why. Slots taken by compaction are
-//! *borrowed*: they count towards the reserve until as many slots have been freed, so that host writes keep
-//! the free space they had. Slots taken by checkpoints shrink the reserve until other slots are freed, so
-//! that compaction gets its share of the remainder even after a checkpoint has used most of it.
+//! Each kind of work must leave enough slots for the steps that follow it, or several lanes could each hold some slots and wait for
+//! more. With a reserve of 12, the work may take slots until this many are free:
+//!
+//! | Step | Any lane | A freeing lane |
+//! |---|---|---|
+//! | a switch, or the log segment of an operation without data | 7 | 3 |
+//! | compaction | 7 | up to 4 |
+//! | map pages | 6 | 2 |
+//! | the record of a checkpoint | 5 | 1 |
+//! | a log segment that lets its lane free slots at once | 0 | 0 |
+//!
+//! A lane keeps the segments that it has opened, and opens new ones after each takeover. Enough lanes thus use up all that they
+//! may take. The lower limits are therefore only for a [freeing lane](Reserve::FreeingGc), which returns more than it takes.
+//!
+//! Slots taken by compaction are *borrowed*: they count towards the reserve until as many slots have been freed, so that host
+//! writes keep the free space they had. Slots taken by checkpoints and switches shrink the reserve until other slots are freed, so
+//! that compaction gets its share of the remainder even after they have used most of it.
 
 use std::time::Duration;
 
@@ -24,6 +36,12 @@ const CHECKPOINT_SLOTS_MIN: u32 = 3;
 /// The log has 1 in this many slots of the reserve to itself, and at most `LOG_SLOTS_MAX`.
 const SLOTS_PER_LOG_SLOT: u32 = 12;
 const LOG_SLOTS_MAX: u32 = 3;
+
+/// The segments that a lane opens to free space: for its log, its map pages, its checkpoints and its compaction.
+pub(crate) const SEGMENTS_TO_FREE_SPACE: u32 = 4;
+
+/// Besides [`SEGMENTS_TO_FREE_SPACE`], 1 in this many slots of the reserve is kept for freeing lanes.
+const SLOTS_PER_FREEING_SLOT: u32 = 16;
 
 /// The time that a lane gets for the checkpoint after a switch or a marker, before other lanes may take the last slots.
 const CHECKPOINT_TIME: Duration = Duration::from_secs(5);
@@ -50,11 +68,12 @@ impl<E: Env, D> StoreInner<E, D> {
                 && now.since(at) < CHECKPOINT_TIME
                 && (table.chunks.contains_key(&other) || table.creating.contains_key(&other))
         };
-        let withheld = match self.last_log_grant.get().is_some_and(is_recent) {
-            true => self.log_slots() + CHECKPOINT_SLOTS_MIN.min(self.reserve_slots_target.get() / 3),
-            false if reserve == Reserve::Log => 0,
-            false => self.log_slots(),
-        };
+        let mut withheld =
+            if reserve == Reserve::Log { 0 } else { self.slots_after(SegmentKind::Log, reserve) };
+        if self.last_log_grant.get().is_some_and(is_recent) {
+            withheld = withheld
+                .max(self.log_slots() + CHECKPOINT_SLOTS_MIN.min(self.reserve_slots_target.get() / 3));
+        }
         if table.available() as u32 > withheld {
             self.last_log_grant.set(Some((id, now)));
         }
@@ -73,17 +92,34 @@ impl<E, D> StoreInner<E, D> {
         LOG_SLOTS_MAX.min(self.reserve_slots_target.get() / SLOTS_PER_LOG_SLOT)
     }
 
+    /// Returns the number of slots that a chunk of `kind` must leave to the later steps of freeing space, and to freeing lanes.
+    fn slots_after(&self, kind: SegmentKind, reserve: Reserve) -> u32 {
+        let target = self.reserve_slots_target.get();
+        let later_steps = match kind {
+            SegmentKind::Checkpoint => 0,
+            SegmentKind::Map => 1,
+            SegmentKind::Log | SegmentKind::Relocated | SegmentKind::Shard => 2,
+        };
+        let for_freeing_lanes = match reserve {
+            Reserve::FreeingGc | Reserve::FreeingSwitch => 0,
+            _ => SEGMENTS_TO_FREE_SPACE + target / SLOTS_PER_FREEING_SLOT,
+        };
+        // A reserve that has no slot for the log is too small to be divided.
+        if self.log_slots() == 0 { 0 } else { self.log_slots() + later_steps + for_freeing_lanes }
+    }
+
     /// Returns the number of reserve slots that a chunk of `kind` may not use, unless it is for a switch or a marker.
-    pub fn withheld_from(&self, kind: SegmentKind) -> u32 {
+    pub fn withheld_from(&self, kind: SegmentKind, reserve: Reserve) -> u32 {
         let all = self.reserve_slots.get();
-        match kind {
-            // Compaction and changes that free space release no slots until the next checkpoint, so there
-            // must always be space for one.
-            SegmentKind::Relocated | SegmentKind::Shard | SegmentKind::Log => {
-                let left = self.log_slots() + CHECKPOINT_SLOTS_MIN.min(all / 3);
-                all.saturating_sub(compaction_slots(all)).max(left)
+        let left = self.log_slots() + CHECKPOINT_SLOTS_MIN.min(all / 3);
+        let beyond_share = all.saturating_sub(compaction_slots(all)).max(left);
+        match (kind, reserve == Reserve::FreeingGc) {
+            (SegmentKind::Map | SegmentKind::Checkpoint, _) | (SegmentKind::Log, true) => {
+                self.slots_after(kind, reserve)
             }
-            SegmentKind::Map | SegmentKind::Checkpoint => self.log_slots(),
+            // The checkpoint after a round may need no new segment, so this limit can sink with the reserve.
+            (SegmentKind::Relocated | SegmentKind::Shard, true) => beyond_share,
+            (_, false) => beyond_share.max(self.slots_after(kind, reserve)),
         }
     }
 
@@ -92,15 +128,15 @@ impl<E, D> StoreInner<E, D> {
         self.table.borrow().available() as u32 + self.borrowed_slots.get()
     }
 
-    /// Accounts for a chunk of `kind` created with access to the reserve.
-    pub fn count_taken(&self, kind: SegmentKind) {
+    /// Accounts for a chunk of `kind` created with access to the part `used` of the reserve.
+    pub fn count_taken(&self, kind: SegmentKind, used: Reserve) {
         let reserve = self.reserve_slots.get();
         match kind {
-            SegmentKind::Log => {}
+            SegmentKind::Log if used == Reserve::Gc => {}
             SegmentKind::Relocated | SegmentKind::Shard => {
                 self.borrowed_slots.set((self.borrowed_slots.get() + 1).min(reserve / 2))
             }
-            SegmentKind::Map | SegmentKind::Checkpoint => {
+            SegmentKind::Log | SegmentKind::Map | SegmentKind::Checkpoint => {
                 if self.free_with_borrowed() < reserve {
                     self.reserve_slots.set(reserve - 1);
                 }

@@ -282,18 +282,18 @@ fn compaction_finds_slots_after_a_checkpoint_has_taken_most_of_the_reserve() {
             }
             most
         };
-        assert_eq!(create(SegmentKind::Map, Reserve::Gc, 17).await, 17);
+        assert_eq!(create(SegmentKind::Map, Reserve::FreeingGc, 17).await, 17);
         assert_eq!(
-            create(SegmentKind::Relocated, Reserve::Gc, RESERVE).await,
+            create(SegmentKind::Relocated, Reserve::FreeingGc, RESERVE).await,
             8,
             "enough for one compaction round"
         );
         assert_eq!(
-            create(SegmentKind::Checkpoint, Reserve::Gc, RESERVE).await,
+            create(SegmentKind::Checkpoint, Reserve::FreeingGc, RESERVE).await,
             3,
             "enough for the final checkpoint"
         );
-        assert_eq!(create(SegmentKind::Log, Reserve::Gc, RESERVE).await, 0);
+        assert_eq!(create(SegmentKind::Log, Reserve::FreeingGc, RESERVE).await, 0);
         assert_eq!(create(SegmentKind::Log, Reserve::Log, RESERVE).await, 2, "for its marker and a takeover");
         for id in created {
             store.delete(id, Epoch(1)).await.unwrap();
@@ -358,4 +358,39 @@ fn list_is_sorted_and_filters_by_lane() {
         assert_eq!(ids(Some(LaneKey(1))), [id(1, 1), id(1, 2)]);
         assert_eq!(ids(Some(LaneKey(0))), []);
     });
+}
+
+#[test]
+fn each_step_leaves_slots_to_the_later_steps_and_to_freeing_lanes() {
+    use SegmentKind::{Checkpoint, Log, Map, Relocated};
+    const RESERVE: u32 = 12;
+    for (kind, reserve, left) in [
+        (Log, Reserve::Switch, 7),
+        (Log, Reserve::Gc, 7),
+        (Relocated, Reserve::Gc, 7),
+        (Map, Reserve::Gc, 6),
+        (Checkpoint, Reserve::Gc, 5),
+        (Relocated, Reserve::FreeingGc, 4),
+        (Log, Reserve::FreeingSwitch, 3),
+        (Log, Reserve::FreeingGc, 3),
+        (Map, Reserve::FreeingGc, 2),
+        (Checkpoint, Reserve::FreeingGc, 1),
+        (Log, Reserve::Log, 0),
+    ] {
+        fault_free_on(geometry_of(RESERVE.into()), move |env, disk| async move {
+            let store = Store::format(env.clone(), TestDisk::open(&env, disk), options()).await.unwrap();
+            store.set_reserve(RESERVE);
+            for segment in 0..RESERVE.into() {
+                let _ = store
+                    .create_reserved(
+                        ChunkId { kind, ..id(1, segment) },
+                        Epoch(1),
+                        SegmentSecret::NONE,
+                        reserve,
+                    )
+                    .await;
+            }
+            assert_eq!(store.free_with_reserve(), left, "{kind:?}, {reserve:?}");
+        });
+    }
 }

@@ -250,6 +250,7 @@ impl<E: Env, C: Chunks> Components<E, C> {
             &reclaimer,
             &rebuilder,
             &defragmenter,
+            &census,
         );
         Rc::new(Self {
             base,

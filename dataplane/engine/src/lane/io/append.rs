@@ -66,6 +66,11 @@ impl<E: Env, C: Chunks> Appender<E, C> {
 
     /// Logs a control operation on volumes or snapshots. Returns once it is durable and applied.
     pub(crate) async fn log_control(&self, control: Control) -> Result<(), LaneError> {
+        let is_deletion = matches!(
+            control,
+            Control::Delete { .. } | Control::DeleteSnapshot { .. } | Control::RetireSnapshot { .. }
+        );
+        let _deletion = is_deletion.then(|| self.base.segments.begin_deletion());
         let bytes: std::sync::Arc<[u8]> = control.encode().into();
         self.append(|| Op::Control(Buf::from_heap(bytes.clone()))).await
     }

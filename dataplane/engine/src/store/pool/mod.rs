@@ -301,7 +301,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         self.inner.detacher.run(async move {
             let location = location?;
             let reserve =
-                if reserve == Reserve::None && inner.is_reserved(id) { Reserve::Gc } else { reserve };
+                if reserve == Reserve::None && inner.is_reserved(id) { Reserve::FreeingGc } else { reserve };
             let created = inner.try_stores(&location, Label { id, epoch, secret }, reserve, &hint).await;
             let mut locations = inner.locations.borrow_mut();
             locations.set_pending(&location, None);

@@ -53,15 +53,21 @@ pub const LANE: LaneId = LaneId { key: LaneKey(0x11), index: 0 };
 
 /// Allocates all slots that a checkpoint may take to another lane.
 pub async fn take_all_slots(chunks: &impl Chunks) -> Vec<ChunkId> {
-    take_slots(chunks, LaneId { key: LaneKey(0x99), index: 0 }, SegmentKind::Map).await
+    take_slots(chunks, LaneId { key: LaneKey(0x99), index: 0 }, SegmentKind::Checkpoint, Reserve::FreeingGc)
+        .await
 }
 
-/// Allocates all slots that chunks of `kind` may take to `lane`, which must be in its first epoch, and does not list them.
-pub async fn take_slots(chunks: &impl Chunks, lane: LaneId, kind: SegmentKind) -> Vec<ChunkId> {
+/// Allocates all slots that chunks of `kind` may take of `reserve` to `lane`, which must be in its first epoch, and does not list them.
+pub async fn take_slots(
+    chunks: &impl Chunks,
+    lane: LaneId,
+    kind: SegmentKind,
+    reserve: Reserve,
+) -> Vec<ChunkId> {
     let mut taken = Vec::new();
     for segment in (100_000 + chunks.list(Some(lane.key)).len() as u64..).map(SegmentId) {
         let id = ChunkId::original(lane, segment, kind, 0);
-        let created = chunks.create_reserved(id, Epoch(1), SegmentSecret::NONE, Reserve::Gc).await.map(drop);
+        let created = chunks.create_reserved(id, Epoch(1), SegmentSecret::NONE, reserve).await.map(drop);
         if created == Err(StoreError::Full) {
             break;
         }

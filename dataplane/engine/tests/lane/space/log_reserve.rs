@@ -71,6 +71,23 @@ async fn writes_resume(world: &World, lanes: &[SimLane]) -> bool {
     !join(lanes.iter().map(resumes)).await.contains(&false)
 }
 
+/// Returns true if `lane` takes writes again after an unmap of its volume. Unlike a deletion, an unmap cannot use the slots that
+/// are kept for freeing lanes.
+async fn writes_resume_after_unmap(world: &World, lane: &SimLane) -> bool {
+    let disk = lane.disk(1, 4096);
+    for _ in 0..60 {
+        if disk.discard(ByteRange { start: 0, len: 1 << 30 }).await.is_ok() {
+            // This exceeds a segment.
+            let writes = (0..10).map(|_| disk.write(0, filled(PIECE_BYTES, 2), Durability::Fua));
+            if join(writes).await.iter().all(Result::is_ok) {
+                return true;
+            }
+        }
+        sleep(world, Duration::from_secs(1)).await;
+    }
+    false
+}
+
 /// Writes checkpoints while the log has no room and only they get slots, until one has deleted its predecessor. Returns true if
 /// the lane is then recovered without the control state.
 async fn lose_control_state_after_checkpoints(mut world: World) -> bool {
@@ -83,7 +100,7 @@ async fn lose_control_state_after_checkpoints(mut world: World) -> bool {
     let mut rounds = 0..1000;
     while stores[0].list(Some(LANE.key)).iter().any(|stat| stat.id.segment == first) {
         rounds.next().expect("checkpoints are committed");
-        take_slots(&stores[0], OTHER, SegmentKind::Relocated).await;
+        take_slots(&stores[0], OTHER, SegmentKind::Relocated, Reserve::Gc).await;
         lane.reclaim_space().await.unwrap();
     }
 
@@ -115,9 +132,15 @@ fn lane_without_garbage_serves_reads_until_other_checkpoints_have_freed_slots() 
     });
 }
 
-/// Crashes a full lane in each first checkpoint, more often than the reserve has slots. Returns true if writes resume.
+/// Crashes a full lane in each first checkpoint, more often than the reserve has slots. Returns true if the log has not grown
+/// with each crash, and if writes resume.
 async fn crash_during_checkpoints(world: World) -> bool {
-    fill(&world, &world.format().await, &[LANE]).await;
+    let log_chunks =
+        |store: &Store| store.list(None).iter().filter(|it| it.id.kind == SegmentKind::Log).count();
+    let stores = world.format().await;
+    fill(&world, &stores, &[LANE]).await;
+    // The run of the last owner, and the run that it has yet to delete.
+    let log_chunks_max = log_chunks(&stores[0]) + 2;
     for _ in 0..20 {
         world.restart(Crash::Power);
         let pool = world.open_pool().await;
@@ -136,7 +159,9 @@ async fn crash_during_checkpoints(world: World) -> bool {
         }
     }
     world.restart(Crash::Power);
-    writes_resume(&world, &[world.open().await.unwrap().0]).await
+    let stores = world.stores().await;
+    log_chunks(&stores[0]) <= log_chunks_max
+        && writes_resume_after_unmap(&world, &world.open_lane(&stores, LANE).await.unwrap()).await
 }
 
 #[test]
@@ -157,7 +182,7 @@ async fn crash_after_each_unmap(world: World) -> bool {
         }
     }
     world.restart(Crash::Power);
-    writes_resume(&world, &[world.open().await.unwrap().0]).await
+    writes_resume_after_unmap(&world, &world.open().await.unwrap().0).await
 }
 
 #[test]
@@ -169,7 +194,7 @@ fn writes_resume_after_any_number_of_owners_that_log_an_unmap_on_a_full_pool() {
 async fn crash_while_the_last_slot_is_taken(world: World) -> bool {
     let stores = world.format().await;
     fill(&world, &stores, &[LANE]).await;
-    take_slots(&stores[0], LANE, SegmentKind::Map).await;
+    take_slots(&stores[0], LANE, SegmentKind::Checkpoint, Reserve::FreeingGc).await;
     let id = ChunkId::original(OTHER, SegmentId(1), SegmentKind::Log, 0);
     sleep(&world, Duration::from_secs(6)).await;
     stores[0].create_reserved(id, Epoch(1), SegmentSecret::NONE, Reserve::Log).await.unwrap();
@@ -190,7 +215,7 @@ async fn open_a_lane_with_garbage_last(template: World) -> bool {
     (world.slot_bytes, world.replicas) = (template.slot_bytes, 2);
     let stores = world.format().await;
     fill(&world, &stores, &[LANE, OTHER]).await;
-    take_slots(&stores[0], LANE, SegmentKind::Map).await;
+    take_slots(&stores[0], LANE, SegmentKind::Checkpoint, Reserve::FreeingGc).await;
     world.restart(Crash::Power);
     world.absent.borrow_mut().insert(2);
     let stores = world.stores().await;
@@ -263,11 +288,6 @@ fn keeping_empty_runs_is_detected() {
 fn takeover_that_frees_no_slot_is_detected() {
     let planted = Planted { no_sweep_before_switch: true, ..Planted::default() };
     assert_detected(planted, crash_while_the_last_slot_is_taken);
-}
-
-#[test]
-fn unlimited_runs_on_a_full_pool_are_detected() {
-    assert_detected(Planted { unlimited_runs_when_full: true, ..Planted::default() }, crash_after_each_unmap);
 }
 
 #[test]

@@ -7,4 +7,5 @@ mod full_file_system;
 mod full_lane;
 mod headroom;
 mod log_reserve;
+mod many_lanes;
 pub mod thick;
