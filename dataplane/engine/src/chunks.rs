@@ -84,7 +84,7 @@ impl StoreError {
     }
 }
 
-/// The part of a store's reserve that a new chunk may use. Ordered from least to most.
+/// The part of a store's reserve that a new chunk may use. `None`, `Gc` and `Log` are ordered from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reserve {
     /// No part. For host writes and rebuilds.

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Env;
+use ashlar_env::timeout::with_deadline;
 
 use super::LaneError;
 use crate::chunks::{Chunks, StoreError};
@@ -29,6 +30,9 @@ use crate::store::SEGMENTS_TO_FREE_SPACE;
 
 /// Back-off after a round failed for lack of space.
 const OUT_OF_SPACE_BACKOFF: Duration = Duration::from_millis(10);
+
+/// While nobody asks for a round, the back-off doubles this often, to about 1 s. A lane may be refused for as long as its pool is full.
+const OUT_OF_SPACE_DOUBLINGS_MAX: u32 = 7;
 
 /// An idle log keeps its segment while at least this many others are created.
 const LOG_AGE_MIN: u64 = 64;
@@ -115,6 +119,7 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
 
     /// Runs the background task until the lane is closed or has failed.
     pub(super) async fn run(&self) {
+        let mut doublings = 0;
         loop {
             self.base
                 .shared
@@ -147,7 +152,14 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
             self.requests.end_round(round, &result);
             if result == Err(LaneError::Full) {
                 // Only other tasks can free space now.
+                let end = self.base.env.now().plus(OUT_OF_SPACE_BACKOFF * (1 << doublings));
                 self.base.sleep(OUT_OF_SPACE_BACKOFF).await;
+                let is_wanted = || self.requests.is_any_pending() || self.base.check().is_err();
+                with_deadline(self.base.env.sleep_until(end), self.base.shared.work.wait_until(is_wanted))
+                    .await;
+                doublings = OUT_OF_SPACE_DOUBLINGS_MAX.min(doublings + 1);
+            } else {
+                doublings = 0;
             }
         }
     }
@@ -155,8 +167,8 @@ impl<E: Env, C: Chunks> Scheduler<E, C> {
     /// Returns true if the lane has deletions to complete, or garbage that outweighs the segments that it may have to open.
     fn has_space_to_free(&self) -> bool {
         let garbage_segments = || {
-            let Garbage { replica_bytes, stripe_bytes, .. } = self.census.garbage();
-            (replica_bytes + stripe_bytes) / u64::from(self.base.segments.segment_bytes())
+            let Garbage { replica_bytes, shard_bytes, .. } = self.census.garbage();
+            (replica_bytes + shard_bytes) / u64::from(self.base.segments.segment_bytes())
                 + self.base.state().dead_segment_count() as u64
         };
         let has_deletions = self.base.state().has_pending_deletions();

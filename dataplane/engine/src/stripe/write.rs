@@ -47,7 +47,8 @@ impl<C: Chunks> Claim<'_, C> {
         self.store.assert_fenced(epoch);
         let store = &self.store.store;
         match is_urgent && self.stripes.stores().beside_replicas.contains(self.id.store_number) {
-            true => store.create_reserved(self.id, epoch, SegmentSecret::NONE, Reserve::Gc).await,
+            // The stripe frees the replicas of all its segments.
+            true => store.create_reserved(self.id, epoch, SegmentSecret::NONE, Reserve::FreeingGc).await,
             false => store.create(self.id, epoch, SegmentSecret::NONE).await,
         }
     }

@@ -41,8 +41,8 @@ impl<E: Env, C: Chunks> VictimSelector<E, C> {
     /// Returns true if `live` granules fit in the free slots and in compaction's share of the GC reserve. A stripe
     /// frees nothing until its last segment has moved.
     fn can_relocate(&self, live: i64) -> bool {
-        // Two slots remain for the log.
-        let share = compaction_slots(reserve_slots(self.base.segments.slots())) - 2;
+        // A lane that is not freeing gets 3 slots less of the smallest reserve.
+        let share = compaction_slots(reserve_slots(self.base.segments.slots())) - 3;
         live as u64 * GRANULE_BYTES as u64
             <= self.space.free_bytes() + u64::from(share) * u64::from(self.base.segments.segment_bytes())
     }

@@ -3,7 +3,7 @@
 //! still fits, however full the device is.
 //!
 //! The stores reserve slots for this ([`crate::store::reserve_slots`]): 1/128 of all slots plus some for
-//! compaction, which leaves 2/3 of the reserve to checkpoints. A lane's dirty map pages may reach 1/200 of
+//! compaction, which leaves most of the reserve to checkpoints. A lane's dirty map pages may reach 1/200 of
 //! its live data; at 25 % above that, writers wait for the checkpoint barrier. All lanes together thus need
 //! less than 1/128, however many there are. Without compression the complete maps take 1/250 of the data, so
 //! this limit triggers an earlier checkpoint only for compressed data.

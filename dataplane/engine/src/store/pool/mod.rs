@@ -300,8 +300,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let inner = Rc::clone(&self.inner);
         self.inner.detacher.run(async move {
             let location = location?;
-            let reserve =
-                if reserve == Reserve::None && inner.is_reserved(id) { Reserve::FreeingGc } else { reserve };
+            let reserve = match (inner.is_reserved(id), reserve) {
+                (false, _) => reserve,
+                // Other lanes may have taken the promised slots. Even so, host writes must leave room for checkpoints.
+                (true, Reserve::None) => Reserve::Gc,
+                // A reservation has room for compaction, so its lane can always return what it takes.
+                (true, _) => reserve.for_freeing_lane(),
+            };
             let created = inner.try_stores(&location, Label { id, epoch, secret }, reserve, &hint).await;
             let mut locations = inner.locations.borrow_mut();
             locations.set_pending(&location, None);
