@@ -310,4 +310,87 @@ mod tests {
         members.apply(&Operation::Demote(id(3)));
         assert_eq!(members.apply(&end), None, "the voters have changed");
     }
+
+    #[test]
+    fn a_holder_that_applies_slowly_keeps_its_newest_grants() {
+        let (members, incarnation) = cluster();
+        let mut holder = Holder::default();
+        holder.refresh(Some(incarnation), &members, 0);
+        for commit in 1..=WAITING_MAX as u64 + 1 {
+            [1, 2].into_iter().for_each(|voter| holder.granted(id(voter), 1, Instant(commit), commit));
+        }
+        for (applied, expected) in [(1, Instant(0)), (2, Instant(2).plus(LEASE_VALIDITY))] {
+            holder.refresh(Some(incarnation), &members, applied);
+            assert_eq!(holder.lease().unwrap().expires, expected);
+        }
+    }
+
+    #[test]
+    fn a_lease_ends_at_its_deadline() {
+        let lease = Lease { incarnation: cluster().1, expires: Instant(100), pin: None };
+        assert_eq!([99, 100, 101].map(|now| lease.is_valid(Instant(now))), [true, false, false]);
+    }
+
+    #[test]
+    fn a_report_counts_only_while_it_is_recent() {
+        let (members, incarnation) = cluster();
+        let voters_version = members.voters_version();
+        let report = Report { voters_version, suspected: vec![incarnation], expired: Vec::new() };
+        let (mut tally, outdated_at) = (Tally::default(), Instant(0).plus(REPORT_VALIDITY));
+        tally.record(Instant(0), id(1), report.clone());
+        tally.record(Instant(1), id(2), report);
+        assert_eq!(tally.decide(Instant(outdated_at.0 - 1), &members), [Operation::Revoke(incarnation)]);
+        assert_eq!(tally.decide(outdated_at, &members), []);
+    }
+
+    /// Lets a voter watch node 4 from time 0 and experience `event` at `LEASE_PERIOD`, when the suspicion would begin. Returns
+    /// the time by which the event has postponed the suspicion.
+    fn postponement(event: impl FnOnce(&mut Grantor, Instant, &Membership, Incarnation)) -> Duration {
+        let (members, incarnation) = cluster();
+        let mut grantor = Grantor::new(Instant(0), &members, Planted::default());
+        grantor.observe(Instant(0), &members);
+        let now = Instant(0).plus(LEASE_PERIOD);
+        event(&mut grantor, now, &members, incarnation);
+        let is_suspected =
+            |delay: &Duration| grantor.report(now.plus(*delay), &members).suspected == [incarnation];
+        (0..10_000).map(Duration::from_millis).find(is_suspected).expect("a silent node is suspected")
+    }
+
+    #[test]
+    fn suspicion_is_postponed_for_a_bounded_time() {
+        let ms = Duration::from_millis;
+        assert_eq!(postponement(|_, _, _, _| {}), ms(0));
+        assert_eq!(postponement(|grantor, now, _, _| grantor.resume(now)), ms(600));
+        assert_eq!(postponement(|grantor, now, _, of| grantor.excuse(now, of.node)), ms(450));
+        for (remaining, expected) in
+            [(ms(0), ms(0)), (ms(10), ms(310)), (ms(60_000), LEASE_VALIDITY + ms(300))]
+        {
+            let postponed = postponement(|grantor, now, members, of| {
+                assert!(grantor.request(now, members, of, remaining))
+            });
+            assert_eq!(postponed, expected, "with {remaining:?} of the lease left");
+        }
+    }
+
+    #[test]
+    fn an_end_waits_for_the_last_grant_and_for_those_that_the_voter_cannot_know() {
+        let (mut members, incarnation) = cluster();
+        let mut grantor = Grantor::new(Instant(0), &members, Planted::default());
+        grantor.observe(Instant(0), &members);
+        let mut restarted = Grantor::new(Instant(7), &members, Planted::default());
+        restarted.observe(Instant(7), &members);
+        assert!(grantor.request(Instant(5), &members, incarnation, Duration::ZERO));
+        members.apply(&Operation::Revoke(incarnation));
+        assert!(!grantor.request(Instant(6), &members, incarnation, Duration::ZERO));
+        let assert_expires_after = |grantor: &Grantor, members: &Membership, start: Instant| {
+            let end = start.plus(LEASE_PERIOD);
+            assert_eq!(grantor.report(Instant(end.0 - 1), members).expired, []);
+            assert_eq!(grantor.report(end, members).expired, [incarnation]);
+        };
+        assert_expires_after(&grantor, &members, Instant(5));
+        assert_expires_after(&restarted, &members, Instant(7));
+        members.apply(&Operation::Demote(id(3)));
+        grantor.observe(Instant(9), &members);
+        assert_expires_after(&grantor, &members, Instant(9));
+    }
 }

@@ -275,3 +275,91 @@ impl Membership {
         Ok(table)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn profile(eligible: bool) -> Profile {
+        Profile { domain: String::new(), eligible }
+    }
+
+    /// Returns a voter and a learner, which may become a voter.
+    fn pair() -> (Membership, [NodeId; 2]) {
+        let mut members = Membership::default();
+        let nodes = [(); 2].map(|()| members.join(profile(true)).unwrap());
+        members.apply(&Operation::Promote(nodes[0]));
+        (members, nodes)
+    }
+
+    #[track_caller]
+    fn assert_ignored(members: &Membership, operation: &Operation) {
+        let mut after = members.clone();
+        assert_eq!((after.apply(operation), &after), (None, members));
+    }
+
+    #[test]
+    fn an_incarnation_begins_only_after_the_end_of_its_predecessor() {
+        let (mut members, [_, node]) = pair();
+        let [first, second, third] = [1, 2, 3].map(|number| Incarnation { node, number });
+        let begin = |incarnation, boot| Operation::Begin { incarnation, boot };
+        let end = Operation::End { incarnation: first, voters_version: members.voters_version() };
+        assert_eq!(members.apply(&begin(first, 5)), Some(Notice::Began(first)));
+        assert_ignored(&members, &begin(second, 5));
+        assert_ignored(&members, &end);
+        members.apply(&Operation::Revoke(first));
+        assert_ignored(&members, &begin(second, 5));
+        assert_eq!(members.apply(&end), Some(Notice::Ended(first)));
+        for late in [begin(first, 5), begin(third, 5), begin(second, 4), Operation::Revoke(first)] {
+            assert_ignored(&members, &late);
+        }
+        assert_eq!(members.clone().apply(&begin(second, 5)), Some(Notice::Began(second)));
+        members.mark_leaving(node).unwrap();
+        assert_ignored(&members, &begin(second, 5));
+    }
+
+    #[test]
+    fn the_last_voter_stays_and_only_real_changes_of_the_voters_count() {
+        let (mut members, [voter, learner]) = pair();
+        for operation in [Operation::Demote(voter), Operation::Demote(learner), Operation::Promote(voter)] {
+            assert_ignored(&members, &operation);
+        }
+        members.apply(&Operation::Promote(learner));
+        members.apply(&Operation::Demote(voter));
+        assert_eq!((members.voters().collect(), members.voters_version()), (vec![learner], 3));
+        members.set_profile(voter, profile(false)).unwrap();
+        assert_ignored(&members, &Operation::Promote(voter));
+        assert_eq!(members.mark_leaving(learner), Err(MembershipError::LastEligible(learner)));
+    }
+
+    #[test]
+    fn a_member_is_dropped_only_once_it_neither_votes_nor_has_a_lease() {
+        let (mut members, [voter, node]) = pair();
+        let incarnation = Incarnation { node, number: 1 };
+        assert_ignored(&members, &Operation::Drop(node));
+        let mut with_leaving_voter = members.clone();
+        with_leaving_voter.mark_leaving(voter).unwrap();
+        assert_ignored(&with_leaving_voter, &Operation::Drop(voter));
+
+        members.apply(&Operation::Begin { incarnation, boot: 1 });
+        members.mark_leaving(node).unwrap();
+        assert_ignored(&members, &Operation::Drop(node));
+        members.apply(&Operation::End { incarnation, voters_version: members.voters_version() });
+        assert_ignored(&members, &Operation::Drop(voter));
+        assert_eq!(members.apply(&Operation::Drop(node)), Some(Notice::Removed(node)));
+        let next = members.next_id().unwrap();
+        assert_eq!([voter, node, next].map(|it| members.is_removed(it)), [false, true, false]);
+    }
+
+    #[test]
+    fn a_rebuild_reuses_no_id_and_outdates_all_reports() {
+        let (mut members, [lost, survivor]) = pair();
+        let incarnation = Incarnation { node: lost, number: 1 };
+        members.apply(&Operation::Begin { incarnation, boot: 1 });
+        let notices = vec![Notice::Ended(incarnation), Notice::Removed(lost)];
+        assert_eq!(members.reset(Some(survivor), profile(false)), (survivor, notices));
+        assert_eq!((members.voters().collect(), members.voters_version()), (vec![survivor], 2));
+        assert!(members.get(survivor).unwrap().may_vote());
+        assert_eq!(members.next_id().unwrap().get(), 3 + REBUILD_ID_GAP);
+    }
+}
