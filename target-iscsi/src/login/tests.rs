@@ -476,12 +476,38 @@ fn i08a_long_requests() {
 }
 
 #[test]
+fn the_text_of_all_requests_of_a_login_is_bounded() {
+    for (excess_bytes, is_accepted) in [(0, true), (1, false), (2, false)] {
+        let mut login = login(&open_target());
+        let identity = identity_keys();
+        send(&mut login, SECURITY, &identity);
+        let padding = vec![0; LOGIN_BYTES_MAX - (identity.len() + 1) + excess_bytes];
+        let verdict =
+            padding.chunks(TEXT_BYTES_MAX).map(|text| login.request(&header(SECURITY), text)).last();
+        assert_eq!(matches!(verdict, Some(Verdict::Continue(_))), is_accepted, "{excess_bytes}: {verdict:?}");
+    }
+}
+
+#[test]
+fn a_login_that_has_guessed_no_secret_is_refused_without_a_delay() {
+    let keys = format!("{} AuthMethod=None", identity_keys());
+    let verdict = send(&mut login(&with_chap()), SECURITY_TO_OPERATIONAL, &keys);
+    assert_eq!(verdict, Verdict::Refuse(LoginStatus::AuthenticationFailed));
+}
+
+#[test]
+fn the_debug_output_of_credentials_hides_the_secret() {
+    assert_eq!(format!("{:?}", credentials("a", SECRET)), r#"Credentials { user: "a", secret: (secret) }"#);
+}
+
+#[test]
 fn i08c_too_many_requests_and_broken_pairs() {
     let mut many = login(&open_target());
     send(&mut many, SECURITY, &identity_keys());
-    let last =
-        (0..30).map(|_| send(&mut many, SECURITY, "")).find(|verdict| matches!(verdict, Verdict::Refuse(_)));
-    assert_eq!(last, Some(Verdict::Refuse(LoginStatus::InitiatorError)));
+    for _ in 1..LOGIN_REQUESTS_MAX {
+        assert!(matches!(send(&mut many, SECURITY, ""), Verdict::Continue(_)));
+    }
+    assert_eq!(send(&mut many, SECURITY, ""), Verdict::Refuse(LoginStatus::InitiatorError));
     for keys in ["novalue", "X=1 X=2", "InitialR2T=Yes InitialR2T=Yes"] {
         let verdict =
             send(&mut login(&open_target()), SECURITY_TO_OPERATIONAL, &format!("{} {keys}", identity_keys()));
@@ -582,4 +608,21 @@ fn a_login_is_redirected_to_another_node_if_only_that_serves_the_target() {
         send(&mut login(&Arc::new(targets)), SECURITY_TO_OPERATIONAL, &keys),
         Verdict::Redirect(other)
     );
+}
+
+#[test]
+fn a_redirect_keeps_the_address_family_and_uses_what_a_portal_advertises() {
+    let address = |text: &str| text.parse::<SocketAddr>().unwrap();
+    let mut targets = Arc::unwrap_or_clone(open_target());
+    let mut target = targets.targets[TARGET].clone();
+    let (ipv6, ipv4) = (address("[fd00::1]:3260"), address("10.1.0.1:3260"));
+    target.listen = [ipv6, ipv4].into();
+    targets.portals = [ipv6, ipv4].map(|listen| Portal { tag: 1, listen, advertise: None }).into();
+    assert_eq!(targets.redirect_address(&target, address("10.0.0.1:3260")), Some(ipv4));
+    assert_eq!(targets.redirect_address(&target, address("[fd01::1]:3260")), Some(ipv6));
+
+    // No initiator may learn an address behind the advertised one.
+    targets.portals =
+        vec![Portal { tag: 1, listen: address("0.0.0.0:3260"), advertise: Some(address("192.0.2.1:3260")) }];
+    assert_eq!(targets.redirect_address(&target, address("10.0.0.1:3260")), None);
 }

@@ -709,6 +709,53 @@ mod tests {
         assert_eq!(listed.len(), POLICY.len());
     }
 
+    /// Parses `json` as a body of type `B`. Returns whether an operator may send it, and whether an operator of the project
+    /// `acme` may.
+    fn permissions<B: RequestBody + serde::de::DeserializeOwned>(json: &str) -> [bool; 2] {
+        let body: B = serde_json::from_str(json).unwrap();
+        authorize_body(Some(Role::Admin), None, &body, "").unwrap();
+        [None, Some(&ProjectName::parse("acme").unwrap())]
+            .map(|project| authorize_body(Some(Role::Operator), project, &body, "").is_ok())
+    }
+
+    #[test]
+    fn bodies_that_name_a_path_or_reach_beyond_a_project_need_more_rights() {
+        let (admins, unconfined, all) = ([false, false], [true, false], [true, true]);
+        assert_eq!(permissions::<api::AddDeviceRequest>(r#"{"path":"/dev/sda"}"#), admins);
+        assert_eq!(permissions::<api::ReplaceDeviceRequest>(r#"{"path":"/dev/sda"}"#), admins);
+        assert_eq!(permissions::<api::ReopenDeviceRequest>(r#"{"path":"/dev/sda"}"#), admins);
+        assert_eq!(
+            permissions::<api::AddRepositoryRequest>(r#"{"name":"r","location":{"url":"file:///r"}}"#),
+            admins
+        );
+        assert_eq!(permissions::<api::MirrorCommand>(r#"{"command":"sync"}"#), all);
+        assert_eq!(permissions::<api::MirrorCommand>(r#"{"command":"pause"}"#), unconfined);
+        assert_eq!(permissions::<api::CreateTargetRequest>(r#"{"name":"acme.t"}"#), all);
+        assert_eq!(permissions::<api::CreateTargetRequest>(r#"{"name":"t"}"#), unconfined);
+        assert_eq!(permissions::<api::UpdateTargetRequest>(r#"{"any_host":false}"#), all);
+        for (field, effect) in
+            [(r#""any_host":true"#, "any host"), (r#""listen":["10.0.0.1:4420"]"#, "addresses")]
+        {
+            let create: api::CreateTargetRequest =
+                serde_json::from_str(&format!(r#"{{"name":"acme.t",{field}}}"#)).unwrap();
+            let update: api::UpdateTargetRequest = serde_json::from_str(&format!("{{{field}}}")).unwrap();
+            assert!(
+                [create.reach(), update.reach()]
+                    .iter()
+                    .all(|it| it.as_ref().is_err_and(|it| it.contains(effect)))
+            );
+        }
+    }
+
+    #[test]
+    fn only_an_admin_ends_a_mirror_on_the_replica() {
+        let may_end = |role| {
+            [MirrorRole::Primary, MirrorRole::Replica]
+                .map(|side| authorize_mirror_end(role, side, "").is_ok())
+        };
+        assert_eq!([Role::Operator, Role::Admin].map(may_end), [[true, false], [true, true]]);
+    }
+
     #[test]
     fn confined_tokens_may_send_exactly_the_query_parameters_of_their_routes() {
         let document: serde_json::Value = serde_json::from_str(&crate::http::openapi_json()).unwrap();

@@ -177,6 +177,69 @@ fn a_body_is_read_only_after_authorization() {
     }
 }
 
+/// Returns the number of requests that the server has refused for `reason`.
+fn refusals(server: &Server, reason: &str) -> u64 {
+    let sample = format!("ashlar_refusals_total{{interface=\"api\",reason=\"{reason}\"}} ");
+    let metrics = send(server, "", "GET", "/metrics", "");
+    metrics.lines().find_map(|line| line.strip_prefix(&sample)).map_or(0, |count| count.parse().unwrap())
+}
+
+#[test]
+fn refusals_are_counted_by_their_reason() {
+    let server = Server::start();
+    let request =
+        CreateTokenRequest { name: None, role: Role::Admin, project: None, valid_for_ms: Some(1000) };
+    let expiring = server.client().create_token(&request).unwrap().token.expose();
+    wait_until("the token expires", || {
+        send(&server, &format!("authorization: Bearer {expiring}\r\n"), "GET", "/v1/status", "")
+            .contains("has expired")
+    });
+    let (viewer, operator) = (create_token(&server, Role::Viewer), create_token(&server, Role::Operator));
+    let image = r#"{"name":"lab","backing":{"type":"image","path":"/srv/disk.raw"}}"#;
+    // The role of the operator suffices for the route, but not for this body.
+    for token in [Some(viewer.as_str()), Some(&operator), None, None, None] {
+        status(&server, token, "POST", "/v1/volumes", image);
+    }
+    assert_eq!(
+        ["expired", "forbidden", "unauthenticated"].map(|reason| refusals(&server, reason)),
+        [1, 2, 3]
+    );
+}
+
+#[test]
+fn a_revocation_ends_a_request_that_waits_for_its_body_but_not_the_revocation_itself() {
+    let server = Server::start();
+    let token = create_token(&server, Role::Admin);
+    let mut stream = server.connect();
+    let head = format!(
+        "POST /v1/tokens HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\nconnection: close\r\n\
+         content-type: application/json\r\ncontent-length: 16\r\nexpect: 100-continue\r\n\r\n"
+    );
+    stream.write_all(head.as_bytes()).unwrap();
+    stream.read_exact(&mut [0; "HTTP/1.1 100".len()]).unwrap();
+    assert_eq!(status(&server, Some(&token), "DELETE", "/v1/tokens/admin", ""), 200);
+    // The server may have answered and closed the connection by now.
+    let _ = stream.write_all(br#"{"role":"admin"}"#);
+    let _ = stream.read_to_end(&mut Vec::new());
+    assert_eq!(server.client().tokens().unwrap().tokens.len(), 1, "only the node's own token is left");
+}
+
+#[test]
+fn a_token_of_a_project_is_refused_on_the_routes_of_the_whole_cluster() {
+    let server = Server::start();
+    assert!(server.json("POST", "/v1/projects", r#"{"name":"acme"}"#).starts_with("HTTP/1.1 201"));
+    let request = CreateTokenRequest {
+        name: None,
+        role: Role::Operator,
+        project: Some("acme".into()),
+        valid_for_ms: None,
+    };
+    let token = server.client().create_token(&request).unwrap().token.expose();
+    let get = |path| send(&server, &format!("authorization: Bearer {token}\r\n"), "GET", path, "");
+    assert!(get("/v1/volumes").starts_with("HTTP/1.1 200"));
+    assert!(get("/v1/devices").contains("may not make this request"));
+}
+
 #[test]
 fn tokens_are_valid_until_revoked_and_stored_only_as_hashes() {
     let server = Server::start();

@@ -135,6 +135,37 @@ fn a_node_that_has_missed_a_join_admits_the_new_node() {
 }
 
 #[test]
+fn a_member_introduces_a_new_node_whose_admitting_node_was_removed() {
+    run(async |world| {
+        let hosts = world.cluster::<3>().await;
+        let (former, new) = (world.host("former"), world.host("new"));
+        former.start(Start::Join(hosts[0].token().await)).await.unwrap();
+        let id = former.id();
+        let is_listed = |host: &Host| host.member().members().get(id).is_some();
+        world.eventually("the join", || hosts.iter().all(is_listed)).await;
+        let first = crate::harness::leader(&hosts);
+        let [leader, follower, stale] = [0, 1, 2].map(|offset| &hosts[(first + offset) % 3]);
+        let set_partition =
+            |other: &Host, is_down| world.control.set_partition(stale.machine, other.machine, is_down);
+        [leader, follower, &former, &new].into_iter().for_each(|other| set_partition(other, true));
+        new.start(Start::Join(former.token().await)).await.unwrap();
+        former.crash(Crash::Process);
+        leader.ask(async move |member| member.remove(id).await).await.unwrap();
+        world.eventually("the removal", || !is_listed(follower)).await;
+
+        // The report of the removal invalidates the endorsement that the new node presents.
+        set_partition(follower, false);
+        let port = stale.member().data_port().unwrap();
+        world.eventually("the report", || port.reported_removals().contains(PeerId(id.get()))).await;
+        set_partition(&new, false);
+        world.eventually("the introduction", || new.member().is_reachable(stale.id())).await;
+        assert!(stale.member().members().get(new.id()).is_none(), "its own state has not admitted the node");
+        let refused = refusal(&world, &steal_ca(stale), new.id().get(), stale).await;
+        assert_eq!(refused, Some(Refusal::NotAuthenticated.into()), "the introduction covers only one key");
+    });
+}
+
+#[test]
 fn the_authoritys_key_admits_no_client_to_a_node_without_a_leader() {
     run(async |world| {
         let hosts = world.cluster::<3>().await;

@@ -677,7 +677,13 @@ fn confinement_refuses_foreign_names_and_shared_resources() {
         [create("acme.a", 1), Action::CreateTarget(target.clone()), attach("acme.t", "acme.a")],
     );
     perform_all(state, [rename("acme.a", "taken"), Action::CreateVolume(new_volume("acme.memory"))]);
+    assert_eq!(kind(state, &Action::CreateTarget(target.clone())), None);
     for action in [
+        Action::CreateTarget(NewTarget { listen: [([10, 0, 0, 1], 4420).into()].into(), ..target.clone() }),
+        Action::CreateTarget(NewTarget {
+            iqn: Some(TargetPrefix::default().iqn(&name("t"))),
+            ..target.clone()
+        }),
         Action::CreateVolume(new_volume("acme.m")),
         resize("acme.memory", 2),
         Action::CreateTarget(NewTarget { any_host: true, ..target.clone() }),
@@ -694,6 +700,77 @@ fn confinement_refuses_foreign_names_and_shared_resources() {
         assert_eq!(kind(state, &action), Some(ApiErrorKind::Forbidden), "{action:?}");
     }
     assert_eq!(Vec::from_iter(state.tenancy().linked_names(&acme())), ["taken"]);
+}
+
+#[test]
+fn a_project_clones_a_foreign_snapshot_only_through_the_base_of_a_template() {
+    let state = &mut with_quota(0);
+    perform_all(state, [create("golden", 1), snapshot("golden@offered"), snapshot("golden@private")]);
+    perform(state, N1, Action::OfferTemplate { snapshot: snapshot_name("golden@offered"), offered: true });
+    for (from, is_template) in [("golden@offered", true), ("golden@private", false)] {
+        let is_permitted = |state: &State, action| state.tenancy().confine(&acme(), &action).is_ok();
+        let Action::CloneVolume(new) = clone(from, &format!("golden/base-{is_template}")) else {
+            unreachable!()
+        };
+        assert!(
+            !is_permitted(state, Action::CloneVolume(new.clone())),
+            "an ordinary clone in the foreign group"
+        );
+        let parent = Some(new.id);
+        let create_base = Action::CloneVolume(NewClone { is_base: true, read_only: true, ..new });
+        assert_eq!(is_permitted(state, create_base.clone()), is_template);
+        perform(state, N1, create_base);
+        let child = Action::CreateVolume(NewVolume { parent, ..log_volume("acme.c") });
+        assert_eq!(is_permitted(state, child), is_template);
+    }
+}
+
+#[test]
+fn a_project_starts_a_limited_number_of_backup_jobs_on_its_own_groups_and_deletes_no_backup() {
+    let state = &mut with_quota(0);
+    perform(state, N1, add_repository());
+    let start =
+        |id: &str, task| Action::Backup(BackupAction::Start { id: id_of(id), repository: name("r"), task });
+    let kind =
+        |state: &State, task| state.tenancy().confine(&acme(), &start("job", task)).err().map(|it| it.kind);
+    let verify = |backup: &str| BackupTask::Verify { backup: snapshot_name(backup), id: id_of(backup) };
+    let restore = |backup, to| BackupTask::Restore {
+        backup: snapshot_name(backup),
+        id: id_of(backup),
+        to: name(to),
+        options: Box::default(),
+    };
+    let delete = BackupTask::Delete { backup: snapshot_name("acme.a@b"), id: id_of("b") };
+    for task in [verify("x@b"), restore("x@b", "acme.a"), restore("acme.a@b", "x"), delete] {
+        assert_eq!(kind(state, task.clone()), Some(ApiErrorKind::Forbidden), "{task:?}");
+    }
+    submit(state, N1, start("foreign", verify("x@b"))).unwrap();
+    for backup in (0..32).map(|number| format!("acme.{number}@b")) {
+        assert_eq!(kind(state, restore("acme.a@b", "acme.c")), None, "before the job on {backup}");
+        submit(state, N1, start(&backup, verify(&backup))).unwrap();
+    }
+    assert_eq!(kind(state, verify("acme.a@b")), Some(ApiErrorKind::Limit));
+}
+
+#[test]
+fn the_foreign_hosts_that_can_reach_a_target_are_hidden_from_its_project() {
+    let state = &mut with_quota(0);
+    perform_all(state, ["acme.h", "other"].map(|host| Action::CreateHost(new_host(host))));
+    perform(state, N1, Action::CreateTarget(new_target("acme.t")));
+    assert_eq!(state.tenancy().linked_names(&acme()), [].into());
+    perform(state, N1, Action::SetAnyHost { target: name("acme.t"), any_host: true });
+    let hidden = state.tenancy().linked_names(&acme());
+    assert!(
+        hidden.contains("other") && hidden.contains(new_host("other").nqn.unwrap().as_str()),
+        "{hidden:?}"
+    );
+    assert!(!hidden.iter().any(|it| it.contains("acme")), "{hidden:?}");
+}
+
+#[test]
+fn a_refusal_suggests_the_prefix_only_for_a_valid_name_without_one() {
+    let suggests = |object| acme().check_contains(object).unwrap_err().hint.contains("try `acme.");
+    assert_eq!(["db@monday", "shop.db", "not valid"].map(suggests), [true, false, false]);
 }
 
 #[test]
