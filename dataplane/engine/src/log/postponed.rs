@@ -72,3 +72,31 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use ashlar_env::Buf;
+
+    use super::*;
+    use crate::log::{BlockChecksum, BlockNumbers};
+
+    #[test]
+    fn an_operation_changes_exactly_its_own_blocks() {
+        let data = Op::Data {
+            volume: 1,
+            blocks: BlockNumbers::From(10),
+            payload: Buf::from_heap([0; 3 * 64].into()),
+            checksums: [BlockChecksum { value: 0, granules: 1 }; 3].into_iter().collect(),
+            control: None,
+        };
+        for op in
+            [data, Op::Zero { volume: 1, first: 10, count: 3 }, Op::Unmap { volume: 1, first: 10, count: 3 }]
+        {
+            let tail = PostponedTail { ops: vec![op], ..PostponedTail::default() };
+            let changed = |volume| {
+                (0..40).filter(|block| tail.changes(volume, &(*block..block + 1))).collect::<Vec<_>>()
+            };
+            assert_eq!([1, 2].map(changed), [vec![10, 11, 12], vec![]]);
+        }
+    }
+}

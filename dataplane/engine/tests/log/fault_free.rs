@@ -29,7 +29,7 @@ use crate::seeds::{assert_trips, reproducible};
 
 /// The applied operations and the opened segments, in order.
 #[derive(Clone, Default)]
-struct Seen(Rc<RefCell<Vec<String>>>, Rc<RefCell<Vec<SegmentId>>>);
+pub struct Seen(pub Rc<RefCell<Vec<String>>>, Rc<RefCell<Vec<SegmentId>>>);
 
 impl Seen {
     fn note(&self, op: &AppliedOp<'_>) {
@@ -60,7 +60,7 @@ fn buf(len: usize, fill: u8) -> BufMut {
     buf
 }
 
-fn data(first: u64, blocks: usize, fill: u8) -> Op {
+pub fn data(first: u64, blocks: usize, fill: u8) -> Op {
     let payload = buf(blocks * 4096, fill).freeze();
     let checksums: SmallVec<BlockChecksum, 4> = payload
         .chunks(4096)
@@ -69,12 +69,12 @@ fn data(first: u64, blocks: usize, fill: u8) -> Op {
     Op::Data { volume: 1, blocks: BlockNumbers::From(first), payload, checksums, control: None }
 }
 
-fn control(text: &str) -> Op {
+pub fn control(text: &str) -> Op {
     Op::Control(Buf::from_heap(text.as_bytes().into()))
 }
 
 /// Takes over `media` under `epoch`.
-async fn segments(
+pub async fn segments(
     env: &SimEnv,
     media: &[Medium],
     coordinator: &LocalCoordinator,
@@ -85,7 +85,7 @@ async fn segments(
 }
 
 /// Runs `body` on one simulated node, without disk faults.
-fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(SimEnv) -> F) {
+pub fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(SimEnv) -> F) {
     simulate(body).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
@@ -96,21 +96,21 @@ fn simulate<F: Future<Output = ()> + 'static>(body: impl FnOnce(SimEnv) -> F) ->
     sim.run().map(drop)
 }
 
-fn media(count: u128, slots: u32) -> Vec<Medium> {
+pub fn media(count: u128, slots: u32) -> Vec<Medium> {
     let media: Vec<_> = (0..count).map(|n| Medium::new(n, 1 << 20, 512, slots)).collect();
     media.iter().for_each(|medium| delay(medium, 10..100));
     media
 }
 
 /// Sets the latency range, in microseconds, of new operations on the medium.
-fn delay(medium: &Medium, micros: Range<u64>) {
+pub fn delay(medium: &Medium, micros: Range<u64>) {
     medium.set_faults(|faults| {
         faults.delay_min = Duration::from_micros(micros.start);
         faults.delay_max = Duration::from_micros(micros.end);
     });
 }
 
-async fn create(
+pub async fn create(
     env: &SimEnv,
     segments: &Segments<Store>,
     coordinator: &LocalCoordinator,
@@ -220,7 +220,7 @@ fn invalid_operation_does_not_fail_the_log() {
 }
 
 /// Returns the byte offset of each record in a chunk, followed by the offset at which the records end.
-fn records(secret: SegmentSecret, bytes: &[u8]) -> Vec<usize> {
+pub fn records(secret: SegmentSecret, bytes: &[u8]) -> Vec<usize> {
     let (mut starts, mut at) = (vec![0], 0);
     while let Ok(record) = decode_header(&bytes[at..], secret.at(at as u32)) {
         at += record.total_bytes();

@@ -2,12 +2,16 @@
 //!
 //! It forwards the methods that either store implements. Both use the defaults of the others.
 
+use std::cell::RefCell;
+use std::ops::Range;
+use std::rc::Rc;
+
 use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Reserve, Seal, StoreError, StoreInfo};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentSecret};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId, SegmentSecret};
 use ashlar_engine::protocol::BoxedFuture;
 use ashlar_engine::store::{ChunkStore, LocalChunk};
 use ashlar_engine::testing::{Medium, MemoryChunk, MemoryStore};
-use ashlar_env::{Buf, BufMut};
+use ashlar_env::{Buf, BufMut, DiskError};
 use ashlar_sim::SimEnv;
 use uuid::Uuid;
 
@@ -15,21 +19,59 @@ use crate::harness::faulty_disk::TestDisk;
 
 #[derive(Clone)]
 pub enum Store {
-    Memory(MemoryStore<SimEnv>),
+    Memory(MemoryStore<SimEnv>, ReadFaults),
     Disk(ChunkStore<SimEnv, TestDisk>),
 }
 
 #[derive(Clone)]
 pub enum StoreChunk {
-    Memory(MemoryChunk<SimEnv>),
+    Memory(MemoryChunk<SimEnv>, SegmentId, ReadFaults),
     Disk(LocalChunk<SimEnv, TestDisk>),
+}
+
+/// What happens to the reads that overlap certain bytes.
+#[derive(Clone, Debug)]
+pub enum ReadFault {
+    /// Every such read fails.
+    Fails(DiskError),
+    /// The next such read returns a wrong value of one of those bytes.
+    WrongOnce,
+}
+
+/// A fault with its segment and its bytes.
+type PlacedFault = (SegmentId, Range<u32>, ReadFault);
+
+/// The faults of one store's reads.
+#[derive(Clone, Default)]
+pub struct ReadFaults(Rc<RefCell<Vec<PlacedFault>>>);
+
+impl ReadFaults {
+    pub fn add(&self, segment: SegmentId, bytes: Range<u32>, fault: ReadFault) {
+        self.0.borrow_mut().push((segment, bytes, fault));
+    }
+
+    /// Applies the faults to `read`, which has the bytes of `segment` from `offset` on.
+    fn apply(&self, segment: SegmentId, offset: u32, mut read: BufMut) -> Result<BufMut, StoreError> {
+        let (mut faults, end) = (self.0.borrow_mut(), offset + read.len() as u32);
+        let overlaps =
+            |(of, bytes, _): &PlacedFault| *of == segment && bytes.start < end && offset < bytes.end;
+        let Some(nth) = faults.iter().position(overlaps) else { return Ok(read) };
+        match faults[nth].clone() {
+            (_, _, ReadFault::Fails(error)) => Err(error.into()),
+            (_, bytes, ReadFault::WrongOnce) => {
+                faults.remove(nth);
+                read[bytes.start.saturating_sub(offset) as usize] ^= 1;
+                Ok(read)
+            }
+        }
+    }
 }
 
 /// Evaluates an expression for either variant.
 macro_rules! either {
     ($self:expr, $inner:ident => $expression:expr) => {
         match $self {
-            Self::Memory($inner) => $expression,
+            Self::Memory($inner, ..) => $expression,
             Self::Disk($inner) => $expression,
         }
     };
@@ -41,15 +83,26 @@ fn boxed<T>(future: impl Future<Output = T> + 'static) -> BoxedFuture<T> {
 
 fn wrap<K: 'static>(
     created: impl Future<Output = Result<K, StoreError>> + 'static,
-    variant: fn(K) -> StoreChunk,
+    variant: impl FnOnce(K) -> StoreChunk + 'static,
 ) -> BoxedFuture<Result<StoreChunk, StoreError>> {
     Box::pin(async move { created.await.map(variant) })
+}
+
+fn memory_chunk(
+    id: ChunkId,
+    faults: &ReadFaults,
+) -> impl FnOnce(MemoryChunk<SimEnv>) -> StoreChunk + 'static {
+    let faults = faults.clone();
+    move |chunk| StoreChunk::Memory(chunk, id.segment, faults)
 }
 
 impl Store {
     /// Returns a store on each of `media`.
     pub fn in_memory(env: &SimEnv, media: &[Medium]) -> Vec<Self> {
-        media.iter().map(|medium| Self::Memory(MemoryStore::new(env.clone(), medium.clone()))).collect()
+        media
+            .iter()
+            .map(|medium| Self::Memory(MemoryStore::new(env.clone(), medium.clone()), ReadFaults::default()))
+            .collect()
     }
 }
 
@@ -67,7 +120,7 @@ impl Chunks for Store {
         secret: SegmentSecret,
     ) -> impl Future<Output = Result<StoreChunk, StoreError>> + 'static {
         match self {
-            Self::Memory(store) => wrap(store.create(id, epoch, secret), StoreChunk::Memory),
+            Self::Memory(store, faults) => wrap(store.create(id, epoch, secret), memory_chunk(id, faults)),
             Self::Disk(store) => wrap(store.create(id, epoch, secret), StoreChunk::Disk),
         }
     }
@@ -80,8 +133,8 @@ impl Chunks for Store {
         reserve: Reserve,
     ) -> impl Future<Output = Result<StoreChunk, StoreError>> + 'static {
         match self {
-            Self::Memory(store) => {
-                wrap(store.create_reserved(id, epoch, secret, reserve), StoreChunk::Memory)
+            Self::Memory(store, faults) => {
+                wrap(store.create_reserved(id, epoch, secret, reserve), memory_chunk(id, faults))
             }
             Self::Disk(store) => wrap(store.create_reserved(id, epoch, secret, reserve), StoreChunk::Disk),
         }
@@ -89,7 +142,7 @@ impl Chunks for Store {
 
     fn open(&self, id: ChunkId) -> Option<StoreChunk> {
         match self {
-            Self::Memory(store) => store.open(id).map(StoreChunk::Memory),
+            Self::Memory(store, faults) => store.open(id).map(memory_chunk(id, faults)),
             Self::Disk(store) => store.open(id).map(StoreChunk::Disk),
         }
     }
@@ -122,7 +175,13 @@ impl Chunk for StoreChunk {
     }
 
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
-        either!(self, chunk => boxed(chunk.read(offset, buf)))
+        match self {
+            Self::Memory(chunk, segment, faults) => {
+                let (read, segment, faults) = (chunk.read(offset, buf), *segment, faults.clone());
+                boxed(async move { faults.apply(segment, offset, read.await?) })
+            }
+            Self::Disk(chunk) => boxed(chunk.read(offset, buf)),
+        }
     }
 
     fn read_now(&self, offset: u32, out: &mut [u8]) -> bool {

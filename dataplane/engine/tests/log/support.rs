@@ -57,6 +57,10 @@ impl Sink for AnySink {
         self.0.applied(op);
     }
 
+    fn in_doubt(&self, op: &Op) {
+        self.0.in_doubt(op);
+    }
+
     fn segment_opened(&self, segment: SegmentId) {
         self.0.segment_opened(segment);
     }

@@ -126,3 +126,73 @@ async fn search<C: Chunks>(
     }
     if is_complete { Comparison::Agrees } else { Comparison::Unreachable }
 }
+
+#[cfg(test)]
+mod tests {
+    use ashlar_env::Buf;
+
+    use super::*;
+    use crate::chunks::Chunk;
+    use crate::format::record::{Header, encode_header};
+    use crate::ids::{Epoch, SegmentId, SegmentKind, SegmentSecret};
+    use crate::store::testing::{EPOCH, LANE, TestStore, with_store};
+
+    /// Writes a log segment with an empty record for each pair of `records`: its sequence number, and the number of earlier
+    /// records that were in flight. Returns the size of a record in bytes.
+    async fn write(store: &TestStore, segment: u64, records: &[(u64, u16)]) -> u32 {
+        let id = ChunkId::original(LANE, SegmentId(segment), SegmentKind::Log, 0);
+        let chunk = store.create(id, EPOCH, SegmentSecret([7; 16])).await.unwrap();
+        let (align_bytes, mut previous) = (store.info().align_bytes, 0);
+        let align_shift = align_bytes.trailing_zeros() as u8;
+        for (at, &(sequence, in_flight)) in (0..).step_by(align_bytes as usize).zip(records) {
+            let header = Header {
+                epoch: EPOCH,
+                sequence,
+                previous,
+                copy_bytes: 0,
+                in_flight,
+                payload_bytes: 0,
+                align_shift,
+            };
+            let mut bytes = Vec::new();
+            previous = encode_header(&header, std::iter::empty(), chunk.secret().at(at), &mut bytes);
+            let mut buf = crate::chunks::heap_buffer(align_bytes as usize).await;
+            buf.fill(0);
+            buf[..bytes.len()].copy_from_slice(&bytes);
+            let data: [Buf; 1] = [buf.freeze()];
+            chunk.append(EPOCH, at, &data).await.unwrap();
+        }
+        align_bytes
+    }
+
+    #[test]
+    fn only_a_record_that_was_sent_after_the_acknowledgement_of_the_missing_one_proves_a_rollback() {
+        use Comparison::{Agrees, Diverges};
+        // The takeover has found record 10 in segment 1, and lacks record 11. Each case has the records that follow record 10 in
+        // that segment, and those of segment 2.
+        let cases: [([&[(u64, u16)]; 2], Comparison); _] = [
+            ([&[], &[]], Agrees),
+            ([&[(11, 0)], &[]], Agrees),
+            ([&[(11, 0), (12, 1)], &[(13, 2)]], Agrees),
+            ([&[(11, 0), (12, 0)], &[]], Diverges),
+            ([&[(11, 0), (12, 1), (13, 0)], &[]], Diverges),
+            ([&[(11, 0)], &[(12, 0)]], Diverges),
+        ];
+        for ([same, next], expected) in cases {
+            let compared = with_store(async move |store| {
+                let length = write(&store, 1, &[&[(10, 0)], same].concat()).await;
+                write(&store, 2, next).await;
+                let cut = Cut { epoch: Epoch(2), segment: SegmentId(1), length, sequence: 11 };
+                let cipher = LaneCipher::default();
+                assert_eq!(compare_with_cut(&store, LANE, &cipher, cut).await, expected, "{same:?} {next:?}");
+                let own = Cut { epoch: EPOCH, ..cut };
+                assert_eq!(
+                    compare_with_cut(&store, LANE, &cipher, own).await,
+                    Agrees,
+                    "the new owner has written these records"
+                );
+            });
+            compared.unwrap();
+        }
+    }
+}

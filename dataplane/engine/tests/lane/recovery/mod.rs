@@ -2,4 +2,5 @@
 
 pub mod corrupt_checkpoints;
 mod crash_points;
+mod lost_records;
 mod required_objects;

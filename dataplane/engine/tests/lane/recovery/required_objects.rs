@@ -79,3 +79,26 @@ fn creations_and_deletions_since_the_checkpoint_count() {
         assert_refused(&world, objects(&[1], &[])).await;
     });
 }
+
+#[test]
+fn a_snapshot_counts_from_its_creation_to_its_deletion() {
+    for (is_deleted, has_checkpoint) in [(false, false), (false, true), (true, false), (true, true)] {
+        run_on_driver_node(|world| async move {
+            let lane = world.create(&world.format().await).await;
+            lane.create_volume(id(1), 1 << 20).await.unwrap();
+            write(&lane, 1, 0, 4096, 1).await;
+            let snapshot = lane.snapshot().await.unwrap();
+            if is_deleted {
+                lane.delete_snapshot(snapshot).await.unwrap();
+            }
+            if has_checkpoint {
+                lane.roll().await.unwrap();
+            }
+            drop(lane);
+            world.restart(Crash::Power);
+            world.commits.require(LANE, objects(&[1], &[snapshot]));
+            let lacking = is_deleted.then(|| LaneError::Lacks(Box::new(objects(&[], &[snapshot]))));
+            assert_eq!(world.open().await.err(), lacking, "with a checkpoint: {has_checkpoint}");
+        });
+    }
+}

@@ -734,6 +734,32 @@ fn a_move_keeps_the_only_replica_until_its_copy_has_been_read_back() {
 }
 
 #[test]
+fn a_leaving_store_keeps_the_replicas_for_which_its_successor_has_no_space() {
+    script(2, as_on_a_node, |cluster| async move {
+        let lane = cluster.create_with(&[[0, 1]]).await;
+        cluster.wait_idle(&cluster.work(&lane)).await;
+        lane.close().await.unwrap();
+        // These slots suffice for the log and the checkpoints, but are too few for a move to use them.
+        let pool = cluster.process(2).pool.clone();
+        let mut taken = take_all_slots(&pool).await;
+        for id in taken.drain(..20) {
+            pool.delete(id, Epoch(1)).await.unwrap();
+        }
+        let lane = cluster.reopen_with(1, 2).await;
+        assert_eq!(lane.rebuild(|_, _| {}).await, Err(LaneError::Full));
+        lane.update_status().await;
+        let status = lane.replication_status();
+        assert!(status.degraded_segments == 0 && status.vacated.is_empty(), "{status:?}");
+
+        for id in taken {
+            pool.delete(id, Epoch(1)).await.unwrap();
+        }
+        cluster.vacate(&lane).await;
+        cluster.audit(&lane).await;
+    });
+}
+
+#[test]
 fn a_lane_serves_gc_requests_once_a_store_has_joined_on_its_own_node() {
     script(1, as_on_a_node, |cluster| async move {
         let lane = cluster.create_with(&[[1]]).await;

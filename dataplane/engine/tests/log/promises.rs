@@ -1,0 +1,103 @@
+//! What the results of a log's calls promise about the stores and the coordinator.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
+use ashlar_engine::log::{AppliedOp, Coordinator, LocalCoordinator, LogConfig, LogError, Op, Root, Sink};
+use ashlar_env::Clock;
+
+use super::fault_free::{Seen, control, create, delay, media, run, segments};
+use super::support::{AnySink, LANE, create_log, root_at};
+
+/// Counts the operations that the log reports as in doubt.
+#[derive(Clone, Default)]
+struct Doubts(Rc<Cell<usize>>);
+
+impl Sink for Doubts {
+    fn applied(&self, _: &AppliedOp<'_>) {}
+
+    fn in_doubt(&self, _: &Op) {
+        self.0.update(|count| count + 1);
+    }
+
+    fn segment_opened(&self, _: SegmentId) {}
+
+    fn segment_sealed(&self, _: SegmentId, _: u32) {}
+}
+
+/// The operation reaches store A and fails on store B. The deposed writer cannot commit an end before the operation, so
+/// its successor may replay the operation from A.
+#[test]
+fn a_failed_operation_that_a_successor_may_replay_is_reported_as_in_doubt() {
+    run(|env| async move {
+        let (media, coordinator, doubts) = (media(2, 16), LocalCoordinator::default(), Doubts::default());
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let sink = AnySink::new(doubts.clone());
+        let log = create_log(&env, &segments, Rc::new(coordinator.clone()), LogConfig::default(), sink)
+            .await
+            .unwrap();
+        log.append(control("on both")).await.unwrap();
+        env.sleep_until(env.now().plus(Duration::from_millis(5))).await;
+        coordinator.advance_epoch(LANE, Epoch(2));
+        media[1].set_faults(|faults| faults.failed = true);
+        assert_eq!(log.append(control("on one")).await, Err(LogError::Fenced { fence: 2 }));
+        assert_eq!(doubts.0.get(), 1);
+    });
+}
+
+#[test]
+fn a_sealed_position_is_returned_only_once_the_earlier_segments_are_sealed() {
+    run(|env| async move {
+        let (media, coordinator) = (media(2, 16), LocalCoordinator::default());
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+        let first = log.position().segment;
+        delay(&media[1], 10_000..10_000);
+        drop(log.roll());
+        while log.position().segment == first {
+            env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+        }
+        let is_sealed = || media[1].chunk(segments.chunk_id(first, SegmentKind::Log, 1)).unwrap().1.is_some();
+        assert!(!is_sealed());
+        log.sealed_position().await.unwrap();
+        assert!(is_sealed());
+    });
+}
+
+#[test]
+fn a_checkpoint_whose_marker_finds_no_space_is_not_committed() {
+    run(|env| async move {
+        let (media, coordinator) = (media(1, 1), LocalCoordinator::default());
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let config = LogConfig { segment_bytes_max: 4096, ..LogConfig::default() };
+        let sink = AnySink::new(Seen::default());
+        let log = create_log(&env, &segments, Rc::new(coordinator.clone()), config, sink).await.unwrap();
+        // The segment has 8 sectors, and a marker takes at least one.
+        let mut last = Ok(());
+        for sequence in 1..=9 {
+            let root = Root { sequence, ..root_at(log.position()) };
+            last = log.commit_root(root).await;
+            assert_eq!(
+                coordinator.record(LANE).unwrap().root == Some(root),
+                last.is_ok(),
+                "checkpoint {sequence}"
+            );
+        }
+        assert_eq!((last, media[0].appends() < 9), (Err(LogError::Full), true));
+    });
+}
+
+#[test]
+fn a_log_that_is_dropped_writes_nothing_more() {
+    run(|env| async move {
+        let (media, coordinator) = (media(1, 16), LocalCoordinator::default());
+        let segments = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &segments, &coordinator, &Seen::default()).await;
+        log.append(control("last")).await.unwrap();
+        drop(log);
+        env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
+        assert_eq!(media[0].appends(), 1, "an idle log would have added an empty record");
+    });
+}
