@@ -5,11 +5,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
-use ashlar_engine::log::{AppliedOp, Coordinator, LocalCoordinator, LogConfig, LogError, Op, Root, Sink};
-use ashlar_env::Clock;
+use ashlar_engine::log::{
+    AppliedOp, BlockChecksum, BlockNumbers, Coordinator, LocalCoordinator, LogConfig, LogError, Op, Root,
+    Sink,
+};
+use ashlar_engine::testing::Medium;
+use ashlar_env::{Buf, Clock};
 
-use super::fault_free::{Seen, control, create, delay, media, run, segments};
-use super::support::{AnySink, LANE, create_log, root_at};
+use super::fault_free::{Seen, control, create, data, delay, media, run, segments};
+use super::support::{AnySink, LANE, create_log, recover, root_at};
 
 /// Counts the operations that the log reports as in doubt.
 #[derive(Clone, Default)]
@@ -99,5 +103,45 @@ fn a_log_that_is_dropped_writes_nothing_more() {
         drop(log);
         env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
         assert_eq!(media[0].appends(), 1, "an idle log would have added an empty record");
+    });
+}
+
+/// The segments are so large here that only the limits of a record's header and payload divide the operations.
+#[test]
+fn every_accepted_operation_is_in_a_record_that_a_recovery_can_read() {
+    run(|env| async move {
+        let (media, coordinator) = ([Medium::new(0, 16 << 20, 512, 8)], LocalCoordinator::default());
+        let first = segments(&env, &media, &coordinator, 1).await;
+        let log = create(&env, &first, &coordinator, &Seen::default()).await;
+        let start = log.position();
+        let blocks = |count: usize, granules: u8, payload_bytes: usize, control_bytes: usize| Op::Data {
+            volume: 1,
+            blocks: BlockNumbers::From(0),
+            payload: Buf::from_heap(vec![0; payload_bytes].into()),
+            checksums: std::iter::repeat_n(BlockChecksum { value: 0, granules }, count).collect(),
+            control: (control_bytes > 0).then(|| vec![b'a'; control_bytes].into()),
+        };
+        for invalid in [
+            blocks(1, 2, 64, 0),
+            blocks(1, 65, 65 * 64, 0),
+            blocks(257, 1, 257 * 64, 0),
+            blocks(256, 64, 1 << 20, 1),
+        ] {
+            assert_eq!(log.append(invalid).await, Err(LogError::Invalid));
+        }
+
+        let unmaps = (0..3000).map(|first| Op::Unmap { volume: 1, first, count: 1 });
+        let appends: Vec<_> =
+            unmaps.chain((0..3).map(|first| data(first, 256, 1))).map(|op| log.append(op)).collect();
+        for append in appends {
+            append.await.unwrap();
+        }
+        log.stop();
+        // The second takeover reads the records into which the first has moved the tail.
+        for epoch in [2, 3] {
+            let (segments, seen) = (segments(&env, &media, &coordinator, epoch).await, Seen::default());
+            recover(&env, &segments, &coordinator, start, &LogConfig::default(), &seen).await.unwrap();
+            assert_eq!(seen.0.take().len(), 3003);
+        }
     });
 }
