@@ -214,7 +214,8 @@ fn a_segment_of_the_real_size_is_read_in_parts() {
 
 #[test]
 fn a_record_continues_the_log_only_if_every_field_fits() {
-    let cases: [(fn(&mut Header), usize); _] = [
+    type Change = fn(&mut Header);
+    let cases: [(Change, usize); _] = [
         (|_| {}, 4),
         (|header| header.previous ^= 1, 3),
         (|header| header.sequence -= 1, 3),

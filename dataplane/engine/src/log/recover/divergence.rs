@@ -137,9 +137,11 @@ mod tests {
     use crate::ids::{Epoch, SegmentId, SegmentKind, SegmentSecret};
     use crate::store::testing::{EPOCH, LANE, TestStore, with_store};
 
-    /// Writes a log segment with an empty record for each pair of `records`: its sequence number, and the number of earlier
-    /// records that were in flight. Returns the size of a record in bytes.
-    async fn write(store: &TestStore, segment: u64, records: &[(u64, u16)]) -> u32 {
+    /// For each record: its sequence number, and the number of earlier records that were in flight.
+    type Records<'a> = &'a [(u64, u16)];
+
+    /// Writes a log segment with these empty `records`. Returns the size of a record in bytes.
+    async fn write(store: &TestStore, segment: u64, records: Records<'_>) -> u32 {
         let id = ChunkId::original(LANE, SegmentId(segment), SegmentKind::Log, 0);
         let chunk = store.create(id, EPOCH, SegmentSecret([7; 16])).await.unwrap();
         let (align_bytes, mut previous) = (store.info().align_bytes, 0);
@@ -170,7 +172,7 @@ mod tests {
         use Comparison::{Agrees, Diverges};
         // The takeover has found record 10 in segment 1, and lacks record 11. Each case has the records that follow record 10 in
         // that segment, and those of segment 2.
-        let cases: [([&[(u64, u16)]; 2], Comparison); _] = [
+        let cases: [([Records<'_>; 2], Comparison); _] = [
             ([&[], &[]], Agrees),
             ([&[(11, 0)], &[]], Agrees),
             ([&[(11, 0), (12, 1)], &[(13, 2)]], Agrees),
