@@ -769,8 +769,10 @@ fn the_foreign_hosts_that_can_reach_a_target_are_hidden_from_its_project() {
 
 #[test]
 fn a_refusal_suggests_the_prefix_only_for_a_valid_name_without_one() {
-    let suggests = |object| acme().check_contains(object).unwrap_err().hint.contains("try `acme.");
-    assert_eq!(["db@monday", "shop.db", "not valid"].map(suggests), [true, false, false]);
+    for (object, is_suggested) in [("db@monday", true), ("shop.db", false), ("not valid", false)] {
+        let refusal = acme().check_contains(object).unwrap_err();
+        assert_eq!(refusal.hint == format!("try `acme.{object}`"), is_suggested, "{refusal:?}");
+    }
 }
 
 #[test]
