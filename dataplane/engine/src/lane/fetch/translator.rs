@@ -26,6 +26,15 @@ struct Index {
     error: Option<StoreError>,
 }
 
+/// The sources of a segment in which a structure is looked for. The sources are its replicas, or the ways to decode it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Search {
+    /// Only the first source that can be read, because the structure may well not exist.
+    FirstReadable,
+    /// Every source, even one on an unresponsive device, because a read fails without the structure.
+    AllSources,
+}
+
 /// Translates logical addresses to the physical ones.
 pub(crate) struct Translator<E: Env, C: Chunks> {
     base: Rc<Base<E, C>>,
@@ -75,12 +84,14 @@ impl<E: Env, C: Chunks> Translator<E, C> {
                     return Ok(location);
                 }
                 let untried = table.uncached_targets(source).filter(|it| !tried.contains(&it.segment));
-                untried.max_by_key(|it| it.granules).map(|it| it.segment)
+                untried.max_by_key(|it| it.granules).map(|it| (it.segment, it.end))
             };
-            let Some(target) = target else { return Err(error.unwrap_or(StoreError::NotFound)) };
+            let Some((target, needed_end)) = target else {
+                return Err(error.unwrap_or(StoreError::NotFound));
+            };
             tried.push(target);
             self.loader.load_entry(target).await.map_err(|_| GONE)?;
-            let index = self.read_relocations(target).await;
+            let index = self.read_relocations(target, needed_end).await;
             // Compaction may have moved the data on.
             let Some(listed) = self.base.state().table().target(source, target) else { continue };
             let runs = index.sources.iter().find(|(other, _)| *other == source);
@@ -95,72 +106,88 @@ impl<E: Env, C: Chunks> Translator<E, C> {
         }
     }
 
-    /// Reads the relocation index of `target`, or else the descriptors of its batches.
-    async fn read_relocations(&self, target: SegmentId) -> Index {
-        let sealed = self.base.sealed_at(target).map(|(_, length)| length);
-        if let Some(length) = sealed
-            && let Some(sources) = self.read_index(target, length).await
-        {
-            self.base.activity.update(|activity| activity.targets_loaded_from_index += 1);
-            return Index { sources, end: u32::MAX, error: None };
+    /// Reads the relocation index of `target`, or else the descriptors of its batches. The caller needs the relocations up to
+    /// position `needed_end`.
+    ///
+    /// Further replicas are asked only while some of those relocations are missing. Suppose that the target was open at a
+    /// takeover, and so has no index on any of the nodes A, B and C, and that the device of C hangs. The batches on A have all
+    /// that the caller needs, whereas a search for the index would wait for C.
+    async fn read_relocations(&self, target: SegmentId, needed_end: u32) -> Index {
+        if let Some(index) = self.read_index(target, Search::FirstReadable).await {
+            return index;
         }
-        self.base.activity.update(|activity| activity.targets_loaded_from_batches += 1);
-        let mut moved = Vec::new();
-        let collect = |items: Vec<Item>| {
-            moved.extend(items.iter().map(|item| relocation_index::relocation_of(target, item)));
-        };
-        let limit = sealed.unwrap_or(self.base.segments.segment_bytes());
-        let error = self.each_batch(target, limit, collect).await.err();
-        let end = moved.last().map_or(0, |(_, run)| run.to + run.granules);
-        Index { sources: relocation_index::by_source(moved), end, error }
+        let scanned = self.scan_batches(target, needed_end).await;
+        if scanned.end >= needed_end {
+            return scanned;
+        }
+        self.read_index(target, Search::AllSources).await.unwrap_or(scanned)
     }
 
-    /// Reads the relocation index at the end of `target`, which is `end` bytes long. Returns `None` if no
-    /// replica has a valid one.
-    async fn read_index(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
+    /// Reads the relocation index at the end of `target`. Returns `None` if the `search` finds no valid one.
+    async fn read_index(&self, target: SegmentId, search: Search) -> Option<Index> {
+        let (_, end) = self.base.sealed_at(target)?;
         let secret = self.base.segments.secret(target)?;
         let len = self.base.index_bytes_max().min(end as usize);
         for nth in (0..self.base.segments.source_count(target)).filter(|_| len > 0) {
             let buf = self.pools.device().alloc(len).await;
-            let read = self.base.segments.read_from(target, nth, end - len as u32, buf).await;
-            if let Some(decoded) =
-                read.ok().and_then(|tail| relocation_index::decode(&tail, target, secret, end))
-            {
-                return Some(decoded);
+            let Ok(tail) = self.base.segments.read_from(target, nth, end - len as u32, buf).await else {
+                continue;
+            };
+            if let Some(sources) = relocation_index::decode(&tail, target, secret, end) {
+                self.base.activity.update(|activity| activity.targets_loaded_from_index += 1);
+                return Some(Index { sources, end: u32::MAX, error: None });
+            }
+            if search == Search::FirstReadable {
+                break;
             }
         }
         None
     }
 
-    /// Calls `each` with the items of every batch of `segment` that ends within `limit` bytes. Returns the
-    /// byte offset at which those batches end.
-    pub(crate) async fn each_batch(
-        &self,
-        segment: SegmentId,
-        limit: u32,
-        mut each: impl FnMut(Vec<Item>),
-    ) -> Result<u32, StoreError> {
+    /// Collects the relocations into `target` from the descriptors of its batches. Beyond position `needed_end`, the first
+    /// readable source decides where the batches end.
+    async fn scan_batches(&self, target: SegmentId, needed_end: u32) -> Index {
+        self.base.activity.update(|activity| activity.targets_loaded_from_batches += 1);
         let align = self.base.segments.align_bytes() as usize;
-        let limit = limit as usize;
+        let sealed = self.base.sealed_at(target).map(|(_, length)| length);
+        let limit = sealed.unwrap_or(self.base.segments.segment_bytes()) as usize;
+        let mut moved = Vec::new();
+        let mut end = 0;
+        let mut error = None;
         let mut at = 0;
         while at + align <= limit {
-            let mut found = Ok(None);
-            // Read a single replica twice: one transient bad read would otherwise lose all following batches.
-            for nth in 0..self.base.segments.source_count(segment).max(2) {
-                match self.batch_at(segment, nth, at, limit).await {
-                    // Keep an earlier read error: that replica may have the batch.
-                    Ok(None) => {}
-                    read => found = read,
-                }
-                if matches!(found, Ok(Some(_))) {
-                    break;
-                }
-            }
-            let Some((header, items)) = found? else { break };
-            each(items);
+            let search = if end < needed_end { Search::AllSources } else { Search::FirstReadable };
+            let found = self.find_batch(target, at, limit, search).await;
+            error = found.as_ref().err().cloned();
+            let Ok(Some((header, items))) = found else { break };
+            moved.extend(items.iter().map(|item| relocation_index::relocation_of(target, item)));
+            end = moved.last().map_or(0, |(_, run)| run.to + run.granules);
             at += header.bytes().next_multiple_of(align);
         }
-        Ok(at as u32)
+        Index { sources: relocation_index::by_source(moved), end, error }
+    }
+
+    /// Reads the batch at byte `at` of `segment`, if that batch ends within `limit` bytes. Returns `None` if the `search` finds no
+    /// valid one.
+    async fn find_batch(
+        &self,
+        segment: SegmentId,
+        at: usize,
+        limit: usize,
+        search: Search,
+    ) -> Result<Option<(batch::Header, Vec<Item>)>, StoreError> {
+        let mut not_found = Ok(None);
+        // Read a single replica twice: one transient bad read would otherwise lose all following batches.
+        for nth in 0..self.base.segments.source_count(segment).max(2) {
+            match self.batch_at(segment, nth, at, limit).await {
+                Ok(Some(batch)) => return Ok(Some(batch)),
+                Ok(None) if search == Search::FirstReadable => break,
+                // Keep an earlier read error: that replica may have the batch.
+                Ok(None) => {}
+                Err(error) => not_found = Err(error),
+            }
+        }
+        not_found
     }
 
     /// Reads the header and items of the batch at byte `at` of replica `nth`; `None` if there is no valid

@@ -86,6 +86,30 @@ fn space_is_reclaimed_while_a_device_hangs() {
     }
 }
 
+/// A target of compaction that was open at a crash has no relocation index. Every replica says so, including the hung one.
+#[test]
+fn a_read_of_relocated_blocks_does_not_ask_a_hung_device_for_a_missing_index() {
+    for device in [0, 1] {
+        run(2, move |world, env| async move {
+            let lane = world.create(&world.format().await).await;
+            let mut volume = Volume::create(&lane).await;
+            volume.overwrite(&lane, &env, BLOCKS / 2).await;
+            lane.reclaim_space().await.unwrap();
+            lane.close().await.unwrap();
+            drop(lane);
+            world.restart(Crash::Power);
+            let (lane, _) = world.open().await.unwrap();
+            let scanned = lane.activity().targets_loaded_from_batches;
+            hang(&env, &world.disk_states[device]);
+            let started = env.now();
+            volume.check(&lane).await;
+            let took = env.now().since(started);
+            assert!(took < STALL_MAX, "{took:?}");
+            assert!(lane.activity().targets_loaded_from_batches > scanned, "every target had an index");
+        });
+    }
+}
+
 /// The rebuild is deferred until the device responds, and does not block its caller.
 #[test]
 fn rebuild_returns_when_its_target_hangs() {

@@ -353,7 +353,7 @@ fn relocated_blocks_survive(inventory: Inventory) {
 /// A lost write exposes the previous contents of a slot, which may end with the index of another segment.
 #[test]
 fn relocated_blocks_survive_a_foreign_index_in_one_replica() {
-    for device in 0..2 {
+    for (device, has_damaged_batches) in [(0, false), (0, true), (1, true)] {
         device_loss::run(2, move |world, env| async move {
             let lane = world.create(&world.format().await).await;
             let (volume, mut patterns) = fill(&lane, 300).await;
@@ -384,10 +384,39 @@ fn relocated_blocks_survive_a_foreign_index_in_one_replica() {
             }
             assert!(replaced > 0);
             drop(disk);
+            if has_damaged_batches {
+                damage_first_batches(&world).await;
+            }
             let lane = restart(&world, &BTreeSet::new()).await.unwrap();
             verify(&lane, volume, &patterns).await;
-            assert!(lane.activity().targets_loaded_from_index > 0);
+            let activity = lane.activity();
+            match has_damaged_batches {
+                true => assert!(activity.targets_loaded_from_index > 0),
+                false => assert!(activity.targets_loaded_from_batches > 0),
+            }
         });
+    }
+}
+
+/// Damages the header of the first batch in every replica of each sealed target of compaction. Only an intact index can then
+/// locate the relocated blocks.
+async fn damage_first_batches(world: &World) {
+    for &id in &world.disks {
+        let image = world.control.image(id);
+        let disk = world.env().open_disk(id);
+        for chunk in sealed(&image) {
+            let has_index = chunk.bytes.chunks(512).zip((0..).step_by(512)).any(|(sector, offset)| {
+                let secrets = [chunk.secret, SegmentSecret([1; 16])];
+                let batch = secrets.iter().find_map(|it| batch::decode_header(sector, it.at(offset)));
+                batch.is_some_and(|it| it.header.items == 0)
+            });
+            if has_index {
+                let mut sector = pool().alloc(512).await;
+                sector.copy_from_slice(&chunk.bytes[..512]);
+                sector[0] ^= 1;
+                disk.write(chunk.start, sector.freeze(), Durability::Fua).await.unwrap();
+            }
+        }
     }
 }
 
