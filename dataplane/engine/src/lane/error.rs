@@ -80,6 +80,27 @@ impl LaneError {
         matches!(self, Self::Store(StoreError::Fenced { .. }) | Self::Log(LogError::Fenced { .. }))
     }
 
+    /// Returns true if the request may succeed once the group has reopened, or its nodes and devices are back.
+    #[must_use]
+    pub const fn is_outage(&self) -> bool {
+        match self {
+            Self::Store(error) | Self::Log(LogError::Failed(ReplicaError { error, .. })) => matches!(
+                error,
+                StoreError::Disk(DiskError::Gone)
+                    | StoreError::Fenced { .. }
+                    | StoreError::NoDevice
+                    | StoreError::NoSegmentNumber
+            ),
+            Self::Log(error) => matches!(
+                error,
+                LogError::Commit(_) | LogError::Fenced { .. } | LogError::Stopped | LogError::TooFewReplicas
+            ),
+            error => {
+                matches!(error, Self::Closed | Self::Unavailable(_) | Self::Incomplete(_) | Self::Key(_))
+            }
+        }
+    }
+
     /// Returns true if the error means that the requested data is missing or corrupt. Other data remains
     /// usable.
     #[must_use]
@@ -112,18 +133,11 @@ pub(crate) fn disk_error(error: LaneError) -> DiskError {
     match error {
         LaneError::Full => DiskError::NoSpace,
         LaneError::OutOfRange => DiskError::OutOfRange,
-        LaneError::Closed | LaneError::NoVolume | LaneError::Key(_) | LaneError::Unreachable => {
-            DiskError::Gone
-        }
-        // A path error: the host retries, and reaches the new owner.
-        error if error.is_fenced() => DiskError::Gone,
+        // A path error, which the host retries. A medium error would reach the application, although nothing is damaged.
+        LaneError::NoVolume | LaneError::Unreachable => DiskError::Gone,
+        error if error.is_outage() => DiskError::Gone,
         LaneError::Store(StoreError::Disk(error)) => error,
-        LaneError::Log(LogError::TooFewReplicas) => DiskError::Gone,
         LaneError::Log(LogError::Invalid) => DiskError::Unsupported,
-        // The device may return, with all acknowledged writes intact.
-        LaneError::Log(LogError::Failed(ReplicaError {
-            error: StoreError::Disk(DiskError::Gone), ..
-        })) => DiskError::Gone,
         LaneError::Log(LogError::Failed(ReplicaError {
             error: StoreError::Disk(DiskError::NoSpace),
             ..

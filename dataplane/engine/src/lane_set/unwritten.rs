@@ -22,7 +22,6 @@ use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Disk, Env};
 
 use super::{LaneSet, Opening, PoolLane, lane_of};
-use crate::chunks::StoreError;
 use crate::ids::LaneKey;
 use crate::lane::{
     Compression, Lane, LaneError, LaneReport, ScrubReport, VolumeDisk, VolumeReport, disk_error, disk_info,
@@ -245,8 +244,9 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         }
         // A failed commit may still be durable, so keep the lane.
         self.placement(key)?.coordinator.commit_written(lane_of(key)).await.map_err(|error| {
-            let why = format!("the control state cannot record the group's first write: {error}");
-            StoreError::Disk(DiskError::Medium(why)).into()
+            LaneError::Unavailable(format!(
+                "the control state cannot record the group's first write: {error}"
+            ))
         })
     }
 }

@@ -31,7 +31,7 @@ pub(super) fn reason(error: LaneError) -> Reason {
             return Reason::new(ApiErrorKind::NoSpace, cause)
                 .hint("delete or unmap data, or add a device with `ashlar device add PATH --node NODE`");
         }
-        error if is_outage(error) => {
+        error if error.is_outage() => {
             return Reason::new(ApiErrorKind::Unavailable, error.to_string())
                 .hint("see `ashlar status`, then retry");
         }
@@ -62,29 +62,6 @@ pub(super) fn is_disk_error(error: &LaneError) -> bool {
         return false;
     };
     matches!(error, StoreError::Disk(DiskError::Medium(_) | DiskError::Latched(_)))
-}
-
-/// Returns true if the request may succeed once the group has reopened, or its nodes and devices are back.
-pub(super) fn is_outage(error: &LaneError) -> bool {
-    match error {
-        LaneError::Store(error) | LaneError::Log(LogError::Failed(ReplicaError { error, .. })) => {
-            matches!(
-                error,
-                StoreError::Disk(DiskError::Gone)
-                    | StoreError::Fenced { .. }
-                    | StoreError::NoDevice
-                    | StoreError::NoSegmentNumber
-            )
-        }
-        LaneError::Log(error) => matches!(
-            error,
-            LogError::Commit(_) | LogError::Fenced { .. } | LogError::Stopped | LogError::TooFewReplicas
-        ),
-        error => matches!(
-            error,
-            LaneError::Closed | LaneError::Unavailable(_) | LaneError::Incomplete(_) | LaneError::Key(_)
-        ),
-    }
 }
 
 /// Translates the error of growing a volume from `old_size_bytes`, and suggests a size that fits.

@@ -13,7 +13,7 @@ use ashlar_env::units::VolumeId;
 use ashlar_state::{ApiErrorKind, ErrorCode, ErrorEffect, GroupId, Reason};
 
 use super::dispatch::Dispatcher;
-use super::error::{first_error, is_disk_error, is_outage, reason};
+use super::error::{first_error, is_disk_error, reason};
 use super::multi_lane;
 use crate::data::Writer;
 use crate::data::engine::snapshot_number;
@@ -214,7 +214,7 @@ fn restore_reason(error: RestoreError) -> Reason {
     match error {
         RestoreError::NotStarted(error) => retry_deletion(reason(error)),
         // Whether the restore has begun is unknown, and it may be repeated.
-        RestoreError::Incomplete(ref cause) if is_outage(cause) => {
+        RestoreError::Incomplete(ref cause) if cause.is_outage() => {
             Reason::new(ApiErrorKind::Unavailable, error.to_string())
                 .effect(ErrorEffect::Unknown)
                 .hint("see `ashlar status`, then retry")

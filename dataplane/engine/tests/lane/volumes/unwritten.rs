@@ -190,7 +190,7 @@ fn only_a_write_allocates_slots_and_it_fails_until_it_is_committed() {
         assert_eq!((node.read(&lane_set, 1).await, chunks(&lane_set)), (vec![0; 4096], 0));
 
         node.state.rejects_commits.set(true);
-        assert!(matches!(write(&lane_set, KEY).await, Err(DiskError::Medium(_))));
+        assert_eq!(write(&lane_set, KEY).await, Err(DiskError::Gone));
         assert_eq!(node.read(&lane_set, 1).await, [0; 4096]);
         node.state.rejects_commits.set(false);
         write(&lane_set, KEY).await.unwrap();
