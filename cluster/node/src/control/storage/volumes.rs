@@ -31,11 +31,11 @@ impl LogVolumes {
         Self { dispatcher, planted }
     }
 
-    /// Checks that the group of `new`, whose lanes are created by their first writes, has enough devices.
+    /// Checks that the group of `new`, whose lanes are created by their first writes, has enough devices. A device that
+    /// is slow at this moment counts, because nothing is written yet.
     pub async fn check_lazy(&self, new: &LogVolume) -> Result<(), Reason> {
         let class = new.class;
-        let devices =
-            self.dispatcher.on_pool(async move |pool| pool.chunks().writable_devices(class)).await?;
+        let devices = self.dispatcher.on_pool(async move |pool| pool.chunks().open_devices(class)).await?;
         if devices < new.policy.width().into() { Err(reason(StoreError::NoDevice.into())) } else { Ok(()) }
     }
 

@@ -89,6 +89,7 @@ interface! {
     /// The engine's pool of chunk stores.
     trait DynChunks for [E: Env, D: Disk] Pool<E, D> {
         fn devices(&self) -> Vec<Rc<dyn DynDevice>> = self.devices().into_iter().map(|it| it as _).collect();
+        fn open_devices(&self, class: DeviceClass) -> usize = self.open_devices(engine_class(class));
         fn writable_devices(&self, class: DeviceClass) -> usize = self.writable_devices(engine_class(class));
         fn accepts_chunks(&self, device: Uuid) -> bool;
         fn reserved_chunks(&self, class: DeviceClass) -> u64 = self.reserved_chunks(engine_class(class));

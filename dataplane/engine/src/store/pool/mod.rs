@@ -174,6 +174,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
         self.devices().iter().map(|device| device.local().expect("this reactor drives the device")).collect()
     }
 
+    /// Returns the number of devices of `class` that are neither closed nor failed. Unlike [`Self::writable_devices`], this
+    /// includes a device that is avoided for the moment, because an operation on it has timed out.
+    #[must_use]
+    pub fn open_devices(&self, class: DeviceClass) -> usize {
+        self.inner.members(class).iter().filter(|store| store.is_open()).count()
+    }
+
     /// Returns the number of devices of `class` that accept new chunks, whether or not they have free space.
     #[must_use]
     pub fn writable_devices(&self, class: DeviceClass) -> usize {
