@@ -1,14 +1,15 @@
-//! A single node, while a device is missing or the control state is unwritable.
+//! A single node, while a device is missing or slow, or the control state is unwritable.
 
 use std::time::Duration;
 
 use ashlar_api::codes;
 use ashlar_env::timeout::with_deadline;
 use ashlar_sim::{Crash, DiskFaults, Profile, Rate};
-use ashlar_state::{Action, DiskIdentity, NewDevice};
+use ashlar_state::{Action, DiskIdentity, FailureDomain, NewDevice, NewVolume, VolumeId};
+use futures_lite::future::zip;
 
 use crate::cluster::directed::{Measured, Script, run_adjusted};
-use crate::host::Tolerance;
+use crate::host::{Protocol, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::plan::{GroupPlan, NodePlan};
 
@@ -18,6 +19,11 @@ const RETRY_TIME: Duration = Duration::from_secs(12);
 fn unreplicated(_: &mut [NodePlan], group: &mut GroupPlan) {
     (group.replicas, group.min_replicas, group.lanes, group.label) = (1, 1, 1, Some("device"));
     group.is_thin = true;
+}
+
+fn mirrored(nodes: &mut [NodePlan], group: &mut GroupPlan) {
+    unreplicated(nodes, group);
+    (group.replicas, nodes[0].devices) = (2, 2);
 }
 
 async fn add_device(script: &Script, path: &str) {
@@ -69,10 +75,6 @@ pub fn refused_group(test: &str, seed: u64) -> Measured {
 /// # Errors
 /// Returns the first checker failure.
 pub fn interrupted_first_write(test: &str, seed: u64) -> Measured {
-    let mirrored = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
-        unreplicated(nodes, group);
-        (group.replicas, nodes[0].devices) = (2, 2);
-    };
     run_adjusted(test, seed, 1, Planted::default(), mirrored, async move |script| {
         let (bed, machine, host) = (&script.bed, script.owner(), script.host().await);
         let (disks, group) = (machine.bays.disks(), script.group().id);
@@ -99,6 +101,62 @@ pub fn interrupted_first_write(test: &str, seed: u64) -> Measured {
         machine.bays.unplug(&bed.control, disks[seed as usize % disks.len()]);
         machine.start();
         bed.in_time("writing after the restart", script.write_eventually(&machine)).await;
+        script.audit().await;
+        Duration::ZERO
+    })
+}
+
+/// Keeps the control state unwritable until the commit of a lane's first write has timed out. No disk of the group is
+/// faulty, so a write that waits for that commit must get no medium error, and must succeed after the fault.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn uncommitted_first_write(test: &str, seed: u64) -> Measured {
+    // The commit times out after 30 s, and the iSCSI host after 40 s.
+    const FAULT_TIME: Duration = Duration::from_secs(35);
+    run_adjusted(test, seed, 1, Planted::default(), unreplicated, async |script| {
+        let (bed, machine, host) = (&script.bed, script.owner(), script.host_of(Protocol::Iscsi).await);
+        let (disruption, link) = (bed.disrupt(), script.link(&host, &machine).await);
+        script.ensure("script", !script.group().unwritten_lanes.is_empty(), "the lane is written").await;
+        machine.set_control_store_full(true);
+        let end_fault = async {
+            bed.sleep(FAULT_TIME).await;
+            machine.set_control_store_full(false);
+        };
+        zip(script.write(&link, 0), end_fault).await;
+        drop((link, disruption));
+        script.audit().await;
+        Duration::ZERO
+    })
+}
+
+/// Creates a thin volume with 2 replicas while one of two devices has missed a timeout. That device has not failed, and
+/// the new group needs it only for its first write, so the creation must succeed.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn creation_beside_slow_device(test: &str, seed: u64) -> Measured {
+    run_adjusted(test, seed, 1, Planted::default(), mirrored, async move |script| {
+        let (bed, machine) = (&script.bed, script.owner());
+        let disk = machine.bays.disks()[seed as usize % 2];
+        let disruption = bed.disrupt();
+        bed.control.set_disk_hung(disk, true);
+        // This first write completes only after its fence has timed out on the hung disk.
+        script.fill(&machine, 1).await;
+        let id = VolumeId(script.tenant.operator().new_id());
+        let new = NewVolume {
+            size_bytes: Some(1 << 20),
+            replicas: Some(2),
+            failure_domain: Some(FailureDomain::Device),
+            lazy: true,
+            ..NewVolume::thin(id, "other".parse().expect("the name is valid"))
+        };
+        let volume = new.name.clone();
+        script.submit(Action::CreateVolume(new)).await;
+        bed.control.set_disk_hung(disk, false);
+        script.submit(Action::DeleteVolume { volume }).await;
+        bed.await_health().await;
+        drop(disruption);
         script.audit().await;
         Duration::ZERO
     })

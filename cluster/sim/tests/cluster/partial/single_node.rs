@@ -1,4 +1,4 @@
-//! A single node, while a device is missing or the control state is unwritable.
+//! A single node, while a device is missing or slow, or the control state is unwritable.
 
 use std::time::Duration;
 
@@ -17,6 +17,20 @@ fn a_refused_group_commits_no_epochs() {
 fn a_mirror_opens_without_a_device_after_an_interrupted_first_write() {
     assert_within(Duration::MAX, 2, |seed| {
         single_node::interrupted_first_write("a_mirror_opens_without", seed)
+    });
+}
+
+#[test]
+fn a_first_write_outlasts_a_failed_commit() {
+    assert_within(Duration::MAX, 2, |seed| {
+        single_node::uncommitted_first_write("a_first_write_outlasts", seed)
+    });
+}
+
+#[test]
+fn a_thin_volume_is_created_beside_a_slow_device() {
+    assert_within(Duration::MAX, 2, |seed| {
+        single_node::creation_beside_slow_device("a_thin_volume_is_created", seed)
     });
 }
 
