@@ -222,11 +222,11 @@ impl Node {
         self.child.id()
     }
 
-    /// Returns this node's log output so far.
+    /// Returns the lines that this node has logged so far.
     pub fn log(&self) -> String {
         self.wait_for_log_thread();
         let bytes = std::fs::read(&self.log).unwrap();
-        String::from_utf8(bytes[self.skip..].to_vec()).unwrap()
+        complete_lines(&bytes[self.skip..]).to_owned()
     }
 
     /// Waits until the node's log thread sleeps, which it does only when it has written all queued lines.
@@ -343,6 +343,19 @@ impl Node {
     pub fn connect(&self, name: &str) -> Host {
         Host::connect(&self.host(name)).unwrap()
     }
+}
+
+/// Returns `log` without an unfinished last line. Linux can show a reader only the part of a write that precedes a page
+/// boundary of the file.
+fn complete_lines(log: &[u8]) -> &str {
+    let end = log.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+    str::from_utf8(&log[..end]).unwrap()
+}
+
+#[test]
+fn a_half_written_log_line_is_not_read() {
+    assert_eq!(complete_lines(b"opened group\nready node=test data"), "opened group\n");
+    assert_eq!(complete_lines(b"ready node=test data"), "");
 }
 
 /// Returns the rest of the word after `key` in a log line.
