@@ -74,11 +74,15 @@ impl<E: Env, C: Chunks> SegmentReader<E, C> {
             let inventory = segments.with_timeout(store.refresh_listing(self.base.id.key)).await.ok()?;
             (inventory != Inventory::Partial).then_some(())?;
         }
+        // Only the chunks that are located now are read. If node B returned during the reads, the check after them would find
+        // nothing unreachable, and a damaged copy would replace B's intact chunk, which nobody has read.
+        (!segments.has_unreachable_source(segment)).then_some(())?;
+        let sources = segments.sources(segment);
         let align = segments.align_bytes();
         let cipher = (segments.cipher(), segment);
         let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
         let mut has_read_any = false;
-        for replica in std::iter::repeat_n(segments.sources(segment), READS).flatten() {
+        for replica in std::iter::repeat_n(sources, READS).flatten() {
             let mut copy = Vec::with_capacity(len as usize);
             for at in (0..len).step_by(PIECE_BYTES) {
                 let range = (at, (len - at).min(PIECE_BYTES as u32).next_multiple_of(align));

@@ -1,6 +1,8 @@
 //! Damage in the same place on all replicas costs only its blocks, and blocks neither an opening, a rebuild nor a drain.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::ids::StoreSet;
@@ -9,6 +11,7 @@ use ashlar_engine::log::{Doubt, Inventory};
 use ashlar_env::disk::Durability;
 use ashlar_env::{Clock, Disk, Env};
 use ashlar_sim::Crash;
+use futures_lite::future::zip;
 
 use super::device_loss::{rebuild_all, run};
 use super::drain::drain_and_remove;
@@ -237,6 +240,40 @@ fn damage_is_not_copied_while_an_intact_replica_may_return() {
         let lane = open_without(&world, &[], Inventory::Complete).await.unwrap();
         assert_eq!(lost_blocks(&world, &lane, volume).await, []);
     });
+}
+
+/// The device with the intact replica returns at each moment of a rebuild, also while the damaged replica is being read.
+#[test]
+fn damage_is_not_copied_if_the_intact_replica_returns_during_the_rebuild() {
+    const REBUILD_START: Duration = Duration::from_millis(10);
+    const STEP: Duration = Duration::from_micros(250);
+    let outcomes = Rc::new(RefCell::new(BTreeSet::new()));
+    for step in 32..96 {
+        let outcomes = Rc::clone(&outcomes);
+        run(3, move |mut world, env| async move {
+            let volume = prepare(&mut world, true).await;
+            break_block(&world, 0, 7, 1024);
+            *world.absent.borrow_mut() = [1].into();
+            let pool = world.open_pool().await;
+            let (lane, _) = world.open_on(&pool).await.unwrap();
+            let rebuild = async {
+                env.sleep_until(env.now().plus(REBUILD_START)).await;
+                lane.rebuild(|_, _| {}).await.unwrap();
+                world.absent.borrow().is_empty()
+            };
+            let come_back = async {
+                env.sleep_until(env.now().plus(STEP * step)).await;
+                world.rejoin(&pool, 1).await;
+                env.sleep_until(env.now().plus(2 * STEP)).await;
+                lane.update_status().await;
+            };
+            let (has_returned, ()) = zip(rebuild, come_back).await;
+            outcomes.borrow_mut().insert(has_returned);
+            rebuild_all(&env, &lane).await;
+            assert_eq!(lost_blocks(&world, &lane, volume).await, [], "after a return at step {step}");
+        });
+    }
+    assert_eq!(outcomes.borrow().len(), 2, "the device must return during some rebuilds, and after others");
 }
 
 #[test]
