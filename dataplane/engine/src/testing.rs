@@ -406,7 +406,10 @@ impl<E: Env> MemoryChunk<E> {
         let number = state.next_append;
         state.next_append += 1;
         let stored = state.chunks.get_mut(&self.id).ok_or(StoreError::NotFound)?;
-        let Some(end) = stored.end.filter(|_| stored.sealed.is_none() && stored.epoch == epoch) else {
+        // With an empty append, a later writer asks whether the store remembers complete writes beyond `offset`.
+        let may_ask = bytes.is_empty() && stored.pending.is_empty() && stored.end > Some(offset);
+        let Some(end) = stored.end.filter(|_| stored.sealed.is_none() && (stored.epoch == epoch || may_ask))
+        else {
             return Err(StoreError::Sealed);
         };
         if end != offset {

@@ -38,6 +38,8 @@ enum Fault {
     Leaving,
     /// The takeover does not reach the device.
     Absent,
+    /// Not a fault: the store has not restarted, and so remembers how far it has written.
+    StillRunning,
 }
 
 #[derive(Debug, PartialEq)]
@@ -121,8 +123,12 @@ impl DeadLog {
         let data_of = |record: usize| self.offsets[record + 1] as u32 - 600;
         let fail = |bytes, error| reads.add(SEGMENT, bytes, ReadFault::Fails(error));
         let unreadable = |at| fail(at..at + 1, DiskError::Medium("unreadable".into()));
+        if !faults.iter().any(|fault| matches!(fault, Fault::StillRunning)) {
+            medium.crash(|_| 0);
+        }
         for fault in faults {
             match *fault {
+                Fault::StillRunning => {}
                 Fault::Header(record) => medium.corrupt(self.chunks[replica], header_of(record), 1),
                 Fault::Data(record) => medium.corrupt(self.chunks[replica], data_of(record), 1),
                 Fault::UnreadableHeader(record) => unreadable(header_of(record)),
@@ -187,6 +193,11 @@ fn only_a_last_record_that_looks_torn_is_dropped() {
         (&[&[Data(2)], &[Absent]], Corrupt),
         (&[&[Data(2)], &[Failing]], Corrupt),
         (&[&[Header(2)], &[Leaving]], Corrupt),
+        // The first store knows that the last record is not torn, and the takeover has not read the other replica.
+        (&[&[Data(4), StillRunning], &[Absent]], Interrupted),
+        (&[&[Data(4), StillRunning], &[Leaving]], Interrupted),
+        (&[&[Data(4), StillRunning], &[Failing]], Interrupted),
+        (&[&[StillRunning], &[Leaving]], Finds(5)),
     ];
     run(|env| async move {
         for (faults, expected) in cases {
@@ -251,6 +262,9 @@ fn a_takeover_leaves_a_cut_only_if_it_has_seen_one_replica_of_several() {
         (&[&[], &[]], false),
         (&[&[], &[], &[Fault::Absent]], false),
         (&[&[], &[Fault::Absent]], true),
+        (&[&[], &[], &[Fault::Leaving]], false),
+        (&[&[], &[Fault::Leaving]], true),
+        (&[&[], &[Fault::Failing]], true),
     ];
     run(|env| async move {
         for (faults, has_cut) in cases {

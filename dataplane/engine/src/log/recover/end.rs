@@ -28,8 +28,8 @@ const SEARCH_STEP_BYTES: u32 = 256 << 10;
 /// The bytes of a chunk that have the header of its first record.
 const FIRST_HEADER: Range<u32> = 0..HEADER_BYTES_MAX as u32;
 
-/// Fails unless the open `run` may end at `end`, where `scan` has found no record. `has_all` is true if the scan has all
-/// replicas of the run.
+/// Fails unless the open `run` may end at `end`, where `scan` has found no record. `has_all` is true if the scan has read all
+/// replicas of the run at `end`.
 pub(super) async fn check_end<C: Chunks>(
     segments: &Segments<C>,
     run: &Run,

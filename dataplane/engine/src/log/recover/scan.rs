@@ -12,9 +12,9 @@ use crate::format::merge::merge_record;
 use crate::format::record::{
     BlockChecksum, Extent, FIXED_BYTES, Record, RecordError, decode_header, verify_payload,
 };
-use crate::ids::{Epoch, GRANULE_BYTES, SegmentId, TagKey};
+use crate::ids::{Epoch, GRANULE_BYTES, SegmentId, StoreSet, TagKey};
 use crate::salvage::read_skipping_bad_sectors;
-use crate::segment::{Replicas, Segments};
+use crate::segment::{Replica, Replicas, Segments};
 
 /// The state of the record chain at a position in a segment, against which the next record is validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +92,7 @@ const PLAN: PoolPlan = PoolPlan { limits: [READS_MAX; 5] };
 
 /// A buffered reader of one replica.
 struct Reader<K> {
+    store_number: u8,
     chunk: K,
     cipher: LaneCipher,
     /// The length of the chunk in bytes, if it may be shorter than the segment.
@@ -254,7 +255,8 @@ pub(super) struct Scan<K> {
 
 impl<K: Chunk> Scan<K> {
     pub fn new(replicas: Replicas<K>, cipher: &LaneCipher, is_unreplicated: bool) -> Self {
-        let reader = |chunk| Reader {
+        let reader = |Replica { store_number, chunk }| Reader {
+            store_number,
             chunk,
             cipher: cipher.clone(),
             limit: u32::MAX,
@@ -265,7 +267,7 @@ impl<K: Chunk> Scan<K> {
             has_gaps: false,
             reads: 1,
         };
-        let readers = replicas.into_iter().map(|replica| reader(replica.chunk)).collect();
+        let readers = replicas.into_iter().map(reader).collect();
         Self {
             readers,
             at: 0,
@@ -399,9 +401,14 @@ impl<K: Chunk> Scan<K> {
         self.readers.iter().all(|reader| reader.is_unreachable)
     }
 
+    /// Returns the stores that failed where the scan has stopped. Nothing is known about what their replicas have there.
+    pub fn failed_stores(&self) -> StoreSet {
+        self.readers.iter().filter(|reader| reader.has_failed).map(|reader| reader.store_number).collect()
+    }
+
     /// Returns true if the store of a replica failed where the scan has stopped.
     pub fn has_failed_replica(&self) -> bool {
-        self.readers.iter().any(|reader| reader.has_failed)
+        !self.failed_stores().is_empty()
     }
 
     /// Returns true if a replica shows that no record follows `chain`, at which the scan has stopped.

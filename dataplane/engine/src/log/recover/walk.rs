@@ -32,7 +32,7 @@ pub(crate) struct ReadLog<C: Chunks> {
     pub(super) tail: Vec<Op>,
     /// The position after the last record that was found.
     pub(super) end: Position,
-    /// The working replicas of the segment of `end`.
+    /// The replicas of the segment of `end` that were working when the walk reached `end`.
     pub(super) seen: StoreSet,
     /// True if the log has a marker that is newer than `record`.
     pub(super) has_newer_marker: bool,
@@ -243,7 +243,12 @@ impl<'a, C: Chunks> Walk<'a, C> {
         let mut restored_at = None;
         while !is_at_end(&chain) {
             let Some((record, bytes)) = scan.next(&chain).await else {
-                let Err(error) = self.check_stop(run, &scan, &chain, sealed, has_all).await else { break };
+                // A replica that has failed since the listing may have the missing record, like one that is absent.
+                let has_read_all = has_all && !scan.has_failed_replica();
+                let Err(error) = self.check_stop(run, &scan, &chain, sealed, has_read_all).await else {
+                    self.log.seen = self.log.seen.without(scan.failed_stores());
+                    break;
+                };
                 if !scan.may_merge() || restored_at.replace(chain.offset) == Some(chain.offset) {
                     return Err(error);
                 }
@@ -275,7 +280,7 @@ impl<'a, C: Chunks> Walk<'a, C> {
     }
 
     /// Fails unless `run` may end at `chain`, where `scan` has found no record. `sealed` is the longest seal of that segment,
-    /// and `has_all` is true if the scan has all replicas of the run.
+    /// and `has_all` is true if the scan has read all replicas of the run at `chain`.
     async fn check_stop(
         &self,
         run: &Run,
