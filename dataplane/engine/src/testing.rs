@@ -57,6 +57,8 @@ pub struct Faults {
     pub failed: bool,
     /// Every operation fails.
     pub gone: bool,
+    /// Every creation fails, as in a pool whose devices are all pinned by other replicas.
+    pub is_pinned: bool,
     /// No operation completes.
     pub hangs: bool,
 }
@@ -323,6 +325,9 @@ impl<E: Env> Chunks for MemoryStore<E> {
                 check_fence(state, id.lane.key, epoch)?;
                 if state.chunks.contains_key(&id) {
                     return Err(StoreError::Exists);
+                }
+                if inner.faults.get().is_pinned {
+                    return Err(StoreError::NoDevice);
                 }
                 if state.chunks.len() >= inner.slots.get() as usize {
                     return Err(StoreError::Full);

@@ -293,6 +293,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.seal_in_background(ended.segment, ended.offset, ended_checksum);
         emptied.into_iter().for_each(|segment| self.seal_in_background(segment, 0, None));
         abandoned.into_iter().for_each(|segment| self.discard(segment));
-        self.preallocate();
+        // A segment that was preallocated during the switch has the stores of the old run, and may precede the new one.
+        self.replace_preallocated();
     }
 }

@@ -121,7 +121,7 @@ pub async fn create(
 }
 
 /// Makes the log drop the second medium, then heals that medium.
-async fn drop_second_replica(log: &TestLog, media: &[Medium]) {
+pub async fn drop_second_replica(log: &TestLog, media: &[Medium]) {
     media[1].set_faults(|faults| faults.failed = true);
     log.append(control("on one")).await.unwrap();
     assert_eq!(log.store_set(), StoreSet::single(0));

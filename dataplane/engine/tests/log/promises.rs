@@ -11,8 +11,9 @@ use ashlar_engine::log::{
 };
 use ashlar_engine::testing::Medium;
 use ashlar_env::{Buf, Clock};
+use futures_lite::future::zip;
 
-use super::fault_free::{Seen, control, create, data, delay, media, run, segments};
+use super::fault_free::{Seen, control, create, data, delay, drop_second_replica, media, run, segments};
 use super::support::{AnySink, LANE, create_log, recover, root_at};
 
 /// Counts the operations that the log reports as in doubt.
@@ -144,4 +145,40 @@ fn every_accepted_operation_is_in_a_record_that_a_recovery_can_read() {
             assert_eq!(seen.0.take().len(), 3003);
         }
     });
+}
+
+/// The log is on store A, and gives up its preallocated segment to gain a replica on store B. A fails at each moment of that
+/// attempt. If the attempt fails too, the log may preallocate again on its old stores while it switches to B.
+#[test]
+fn a_switch_does_not_keep_a_segment_that_was_preallocated_for_the_old_run() {
+    for step in 0..15 {
+        run(move |env| async move {
+            let (media, coordinator, seen) = (media(2, 64), LocalCoordinator::default(), Seen::default());
+            let first = segments(&env, &media, &coordinator, 1).await;
+            let log = create(&env, &first, &coordinator, &seen).await;
+            let start = log.position();
+            drop_second_replica(&log, &media).await;
+            delay(&media[1], 50_000..50_000);
+            media[1].set_faults(|faults| faults.is_pinned = true);
+            let widen = async {
+                assert!(!log.add_replicas().await);
+                media[1].set_faults(|faults| faults.is_pinned = false);
+                delay(&media[1], 10..100);
+            };
+            let fail = async {
+                env.sleep_until(env.now().plus(Duration::from_millis(10) * step)).await;
+                media[0].set_faults(|faults| faults.failed = true);
+                log.append(control("in flight")).await.unwrap();
+            };
+            zip(widen, fail).await;
+            log.roll().await.unwrap();
+            log.append(control("after the roll")).await.unwrap();
+            log.stop();
+
+            media[0].set_faults(|faults| faults.failed = false);
+            let (segments, found) = (segments(&env, &media, &coordinator, 2).await, Seen::default());
+            recover(&env, &segments, &coordinator, start, &LogConfig::default(), &found).await.unwrap();
+            assert_eq!(found.0.take(), ["on one", "in flight", "after the roll"]);
+        });
+    }
 }
