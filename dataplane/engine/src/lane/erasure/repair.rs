@@ -171,9 +171,12 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         if !is_due() {
             return Ok(false);
         }
+        let had_all_shards = !segments.stripes().may_regain_shard(stripe);
         let bytes = match self.read_whole_shard(shard, budget).await {
             None if is_due() && self.base.check().is_ok() => {
-                Box::pin(self.accept_damage(shard, budget)).await
+                self.findings.count_unrepaired();
+                // A shard that has returned during the read may lack the damage. The next attempt uses that shard.
+                if had_all_shards { Box::pin(self.accept_damage(shard, budget)).await } else { None }
             }
             verified => verified.map(|bytes| (bytes, true)),
         };
@@ -251,7 +254,6 @@ impl<E: Env, C: Chunks> ShardRepair<E, C> {
         budget: &RebuildBudget,
     ) -> Option<(Vec<u8>, bool)> {
         let (segments, (stripe, index)) = (&self.base.segments, shard);
-        self.findings.count_unrepaired();
         let is_complete = || !segments.stripes().may_regain_shard(stripe) && self.base.check().is_ok();
         is_complete().then_some(())?;
         if segments.stripes().is_in_place(stripe, *index, Shard::may_stay) {

@@ -14,7 +14,8 @@ use ashlar_engine::stripe::{Code, ShardStatus};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::join::join_until;
 use ashlar_env::{Buf, Clock, Env};
-use ashlar_sim::{Crash, DiskGeometry, Prng, Profile, Sim, SimEnv};
+use ashlar_sim::{Crash, DiskFaults, DiskGeometry, Prng, Profile, Sim, SimEnv};
+use futures_lite::future::zip;
 
 use crate::body::{Body, boxed};
 use crate::harness::cold_start::{self, check_stripes};
@@ -483,6 +484,34 @@ fn a_conversion_resumes_when_the_intact_shard_returns() {
         assert_eq!(fixture.shards().stripes, 0);
         assert_eq!(fixture.read_errors().await, []);
     });
+}
+
+/// The shard that the repair needs returns at each moment of a rebuild, also during the last read from the other shards.
+#[test]
+fn a_shard_is_not_given_up_if_an_intact_one_returns_during_its_repair() {
+    for step in 0..36 {
+        run(4, &[code(2, 2)], 60, async move |mut fixture| {
+            fixture.settle().await;
+            fixture.corrupt(0).await;
+            fixture.corrupt(3).await;
+            let absent = fixture.oldest_shard(1).0;
+            fixture.restart(&[absent]).await.unwrap();
+            let Fixture { world, env, pool, lane, .. } = &fixture;
+            lane.scrub(u64::MAX).await;
+            let slow = DiskFaults { latency_mean: Duration::from_millis(20), ..Profile::fault_free().disk };
+            let others = world.disks.iter().filter(|disk| **disk != world.disks[absent]);
+            others.for_each(|disk| world.control.set_disk_faults(*disk, Some(slow)));
+            let come_back = async {
+                env.sleep_until(env.now().plus(Duration::from_millis(40) * step)).await;
+                world.rejoin(pool, absent).await;
+                lane.update_status().await;
+            };
+            zip(lane.rebuild(|_, _| {}), come_back).await.0.unwrap();
+            lane.rebuild(|_, _| {}).await.unwrap();
+            fixture.settle().await;
+            assert_eq!(check_stripes(world, lane), Ok(()), "after a return at step {step}");
+        });
+    }
 }
 
 #[test]
