@@ -322,8 +322,8 @@ impl<C: Chunks> Segments<C> {
             !is_working(entry.replica(store_number))
                 && (store.may_hide_chunks(self.lane().key) || listed().is_some_and(is_pending))
         };
-        // A store of its copyset may have a copy that an earlier owner has not committed.
-        let stores = self.copyset_of(segment).with(entry.list.store_set()).and(self.all());
+        // A store of its copyset may have a copy that an earlier owner has not committed. A fallback may be such a copy.
+        let stores = self.copyset_of(segment).with(entry.stores()).and(self.all());
         !stores.and(self.absent()).is_empty() || stores.iter().any(may_regain)
     }
 

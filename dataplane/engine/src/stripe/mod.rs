@@ -458,7 +458,9 @@ impl<C: Chunks> Stripes<C> {
         let further = self.copyset_of(stripe).without(stripe.listed_stores());
         let lacking =
             stripe.indexes().filter(|index| stripe.shard(*index).is_none_or(|it| it.chunk.is_failing()));
-        lacking.filter_map(|index| stripe.listed_id(self.lane, index)).any(|id| {
+        // The chunk that was last in use may be such a copy too, and its store may have left the copyset since.
+        let ids_of = |index| [stripe.listed_id(self.lane, index), stripe.shard(index).map(|it| it.id)];
+        lacking.flat_map(ids_of).flatten().any(|id| {
             let may_have = |it: &Rc<TrackedStore<C>>| {
                 // The chunk may not have been located since its device has returned.
                 let is_pending = || {

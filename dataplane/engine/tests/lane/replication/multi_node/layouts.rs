@@ -30,7 +30,7 @@ impl Cluster {
     }
 
     /// Opens the lane once the owner's connections reflect which nodes are up.
-    async fn reopen(&self) -> SimLane {
+    pub(super) async fn reopen(&self) -> SimLane {
         self.notice_crashes().await;
         self.open_now()
             .await
@@ -38,7 +38,7 @@ impl Cluster {
     }
 
     /// Gives the place of node `from` to node `to`, and opens the lane like [`Self::reopen`].
-    async fn reopen_with(&self, from: usize, to: usize) -> SimLane {
+    pub(super) async fn reopen_with(&self, from: usize, to: usize) -> SimLane {
         self.planner().replace(from, to);
         self.reopen().await
     }

@@ -102,3 +102,36 @@ fn a_copy_that_no_list_has_survives_the_loss_of_its_source() {
     });
     assert!(failure.message.contains("the last copy is lost"), "{failure}");
 }
+
+#[test]
+fn a_last_copy_that_no_list_has_keeps_its_leaving_store_while_its_node_is_down() {
+    script_on(LARGE_SEGMENTS, 1, with_default_sizes, async |cluster: Cluster| {
+        cluster.create_with_listed_block(2).await.close().await.unwrap();
+        cluster.replace_node(1).await;
+        let lane = cluster.reopen_with(1, 2).await;
+        lane.roll().await.unwrap();
+        cluster.control_state.refuses_checkpoints.set(true);
+        assert!(matches!(lane.rebuild(|_, _| {}).await, Err(LaneError::Unavailable(_))));
+        assert_ne!(cluster.copies_on(2), []);
+        lane.abandon().await;
+
+        // Only node 2 has the block now, and its store is leaving.
+        cluster.control_state.refuses_checkpoints.set(false);
+        cluster.replace_node(0).await;
+        let lane = cluster.reopen_with(2, 1).await;
+        lane.loaded().await.unwrap();
+        assert_eq!(read(&lane, 0).await, Ok(3));
+        lane.roll().await.unwrap();
+        cluster.crash(2);
+        cluster.notice_crashes().await;
+        let _ = lane.rebuild(|_, _| {}).await;
+        assert_eq!(lane.replication_status().vacated, StoreSet::EMPTY);
+        assert_eq!(read(&lane, 0).await, Err(DiskError::Gone), "the block is unreachable, and not lost");
+
+        cluster.restart(2);
+        cluster.notice_crashes().await;
+        cluster.vacate(&lane).await;
+        assert_eq!(cluster.release().await, [2]);
+        assert_eq!(read(&lane, 0).await, Ok(3));
+    });
+}

@@ -1,6 +1,7 @@
 //! The faults of [`Cluster::live`] on four nodes, with the erasure code 2+2. Each node has a store for shards, and the
 //! first three also have the replicas of the log.
 
+use ashlar_engine::ids::SegmentKind;
 use ashlar_engine::stripe::Code;
 
 use super::endings::Ending;
@@ -86,4 +87,37 @@ fn listing_an_unsealed_parity_shard_is_detected() {
     let body = |cluster: Cluster| async move { drop(cluster.create_with_stripes().await) };
     let result = simulate_encoded(0, Profile::fault_free(), &mut Marks::default(), plant, body);
     assert_violates(&result.expect_err("the planted bug is detected"), 1, "before it is durable");
+}
+
+#[test]
+fn a_shard_that_no_list_has_is_awaited_although_its_store_is_leaving() {
+    let configure = |config: &mut Setup| config.encode_live_percent_min = 1;
+    script_on(Size { nodes: 6, ..THREE_NODES }, 1, configure, async |mut cluster: Cluster| {
+        cluster.world.codes = Code::new(2, 1).into_iter().collect();
+        cluster.world.code.set(Some(cluster.world.codes[0]));
+        let shards = cluster.planner().of(StoreKind::Shards);
+        shards.set_copysets(&[[3, 4, 5]]);
+        cluster.create_with_stripes().await.close().await.unwrap();
+        cluster.replace_node(4).await;
+        shards.replace(4, 1);
+        let lane = cluster.reopen().await;
+        cluster.control_state.refuses_checkpoints.set(true);
+        assert!(matches!(lane.rebuild(|_, _| {}).await, Err(LaneError::Unavailable(_))));
+        assert!(cluster.chunks_on(1).iter().any(|stat| stat.id.kind == SegmentKind::Shard));
+        lane.abandon().await;
+
+        // Only the shards on nodes 3 and 1 can decode the stripes now. No list has the latter.
+        cluster.control_state.refuses_checkpoints.set(false);
+        cluster.replace_node(5).await;
+        shards.replace(1, 2);
+        let lane = cluster.reopen().await;
+        lane.loaded().await.unwrap();
+        lane.update_status().await;
+        assert_eq!((lane.unreachable_segments(), lane.lost_segments()), (0, 0));
+        cluster.crash(1);
+        cluster.notice_crashes().await;
+        lane.update_status().await;
+        assert_eq!(lane.lost_segments(), 0);
+        assert_ne!(lane.unreachable_segments(), 0);
+    });
 }
