@@ -36,6 +36,10 @@ enum Fault {
     Failing,
     /// The device has become unreachable after the fence.
     Leaving,
+    /// The device becomes unreachable after this many reads.
+    LeavingAfter(u32),
+    /// The device is unreachable from after the fence until the commit of a cut.
+    LeavingUntilCut,
     /// The takeover does not reach the device.
     Absent,
     /// Not a fault: the store has not restarted, and so remembers how far it has written.
@@ -55,6 +59,8 @@ enum Outcome {
 struct CutRecorder {
     inner: LocalCoordinator,
     cuts: RefCell<Vec<(Cut, StoreSet)>>,
+    /// The faults that end with the commit of a cut.
+    until_cut: ReadFaults,
 }
 
 impl Coordinator for CutRecorder {
@@ -80,6 +86,7 @@ impl Coordinator for CutRecorder {
 
     fn commit_cut(&self, _: LaneId, cut: Cut, unseen: StoreSet, _: StoreSet) -> Commit<()> {
         self.cuts.borrow_mut().push((cut, unseen));
+        self.until_cut.clear();
         Box::pin(std::future::ready(Ok(())))
     }
 }
@@ -118,7 +125,9 @@ impl DeadLog {
 
     /// Returns the store of `replica` with `faults`.
     fn store(&self, replica: usize, faults: &[Fault]) -> Store {
-        let (medium, reads) = (&self.media[replica], ReadFaults::default());
+        let ends_with_cut = faults.iter().any(|fault| matches!(fault, Fault::LeavingUntilCut));
+        let reads = if ends_with_cut { self.coordinator.until_cut.clone() } else { ReadFaults::default() };
+        let medium = &self.media[replica];
         let header_of = |record: usize| self.offsets[record] as u32 + 30;
         let data_of = |record: usize| self.offsets[record + 1] as u32 - 600;
         let fail = |bytes, error| reads.add(SEGMENT, bytes, ReadFault::Fails(error));
@@ -138,11 +147,16 @@ impl DeadLog {
                     reads.add(SEGMENT, data_of(record)..data_of(record) + 1, ReadFault::WrongOnce)
                 }
                 Fault::Failing => fail(0..u32::MAX, DiskError::Latched("failed".into())),
-                Fault::Leaving => fail(0..u32::MAX, DiskError::Gone),
+                Fault::Leaving | Fault::LeavingUntilCut => fail(0..u32::MAX, DiskError::Gone),
+                Fault::LeavingAfter(count) => reads.add(SEGMENT, 0..u32::MAX, ReadFault::GoneAfter(count)),
                 Fault::Absent => medium.set_faults(|faults| faults.gone = true),
             }
         }
         Store::Memory(MemoryStore::new(self.env.clone(), medium.clone()), reads)
+    }
+
+    fn is_sealed(&self, replica: usize) -> bool {
+        self.media[replica].chunk(self.chunks[replica]).unwrap().1.is_some()
     }
 
     /// Takes over with the `faults` of each replica.
@@ -220,6 +234,51 @@ fn a_segment_of_the_real_size_is_read_in_parts() {
         let log = DeadLog::write(&env, large_media(1), 20, 150).await;
         let hole: Vec<_> = (3..19).map(Fault::Header).collect();
         assert_eq!(log.take_over(&[&hole]).await, Outcome::Corrupt);
+        // A second replica that was not read does not shorten that search.
+        let log = DeadLog::write(&env, large_media(2), 20, 150).await;
+        assert_eq!(log.take_over(&[&hole, &[Fault::Leaving]]).await, Outcome::Corrupt);
+    });
+}
+
+#[test]
+fn damage_does_not_pass_for_the_end_if_the_only_reachable_replica_leaves_during_the_search() {
+    run(|env| async move {
+        let mut outcomes = Vec::new();
+        for reads in 0..8 {
+            let log = DeadLog::write(&env, media(2, 8), 5, 2).await;
+            outcomes.push(
+                log.take_over(&[&[Fault::Data(2), Fault::LeavingAfter(reads)], &[Fault::Absent]]).await,
+            );
+        }
+        outcomes.dedup();
+        assert_eq!(outcomes, [Outcome::Interrupted, Outcome::Corrupt]);
+    });
+}
+
+/// The first replica was rolled back. A seal at its end would hide the later records of the second, which prove that.
+#[test]
+fn a_replica_that_was_not_read_to_its_end_is_not_sealed_at_the_cut() {
+    run(|env| async move {
+        let log = DeadLog::write(&env, media(2, 8), 5, 2).await;
+        let rolled_back = [Fault::Header(3), Fault::Header(4)];
+        assert_eq!(log.take_over(&[&rolled_back, &[Fault::LeavingUntilCut]]).await, Outcome::Finds(3));
+        assert_eq!([0, 1].map(|replica| log.is_sealed(replica)), [true, false]);
+    });
+}
+
+#[test]
+fn a_short_replica_is_not_sealed_if_the_complete_one_leaves() {
+    run(|env| async move {
+        let mut complete_takeovers = 0;
+        for reads in 0..8 {
+            let log = DeadLog::write(&env, media(2, 8), 5, 2).await;
+            let short = [Fault::Header(3), Fault::Header(4)];
+            if log.take_over(&[&[Fault::LeavingAfter(reads)], &short]).await == Outcome::Finds(5) {
+                assert!(!log.is_sealed(1), "after {reads} reads");
+                complete_takeovers += 1;
+            }
+        }
+        assert!(complete_takeovers > 0);
     });
 }
 

@@ -34,6 +34,8 @@ pub enum StoreChunk {
 pub enum ReadFault {
     /// Every such read fails.
     Fails(DiskError),
+    /// This many such reads succeed, and then the device becomes unreachable.
+    GoneAfter(u32),
     /// The next such read returns a wrong value of one of those bytes.
     WrongOnce,
 }
@@ -50,6 +52,10 @@ impl ReadFaults {
         self.0.borrow_mut().push((segment, bytes, fault));
     }
 
+    pub fn clear(&self) {
+        self.0.borrow_mut().clear();
+    }
+
     /// Applies the faults to `read`, which has the bytes of `segment` from `offset` on.
     fn apply(&self, segment: SegmentId, offset: u32, mut read: BufMut) -> Result<BufMut, StoreError> {
         let (mut faults, end) = (self.0.borrow_mut(), offset + read.len() as u32);
@@ -58,6 +64,10 @@ impl ReadFaults {
         let Some(nth) = faults.iter().position(overlaps) else { return Ok(read) };
         match faults[nth].clone() {
             (_, _, ReadFault::Fails(error)) => Err(error.into()),
+            (_, _, ReadFault::GoneAfter(count)) => {
+                faults[nth].2 = ReadFault::GoneAfter(count.checked_sub(1).ok_or(DiskError::Gone)?);
+                Ok(read)
+            }
             (_, bytes, ReadFault::WrongOnce) => {
                 faults.remove(nth);
                 read[bytes.start.saturating_sub(offset) as usize] ^= 1;

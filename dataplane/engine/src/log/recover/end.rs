@@ -14,6 +14,7 @@ use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, HEADERS_BYTES_MAX, Re
 use crate::ids::SegmentKind;
 use crate::salvage::read_skipping_bad_sectors;
 use crate::segment::{Replica, Segments};
+use crate::stripe::is_outage;
 
 /// The distance, in bytes, that is searched after the end if several replicas agree on it.
 /// It covers the largest record and the header of the next one.
@@ -39,16 +40,27 @@ pub(super) async fn check_end<C: Chunks>(
 ) -> Result<(), RecoverError> {
     let segment = end.segment;
     let corrupt = RecoverError::Corrupt { segment, at: end.offset, length: end.offset };
+    let unproven =
+        if segments.is_replicated() { RecoverError::Interrupted { segment } } else { corrupt.clone() };
     // An unreadable sector may hide a record, which an absent replica may have intact.
-    if !scan.is_end_proven(end).await || (!has_all && has_written_beyond(segments, end).await) {
-        return Err(if segments.is_replicated() { RecoverError::Interrupted { segment } } else { corrupt });
+    if !scan.is_end_proven(end).await || (!has_all && may_have_written_beyond(segments, end).await) {
+        return Err(unproven);
     }
+    let mut is_searched = false;
     for chunks in list_from(segments, run, end).await.chunks(CONCURRENT_SEARCHES) {
-        if join(chunks.iter().map(|chunk| proves_loss(segments, chunk, end))).await.contains(&true) {
+        let results = join(chunks.iter().map(|chunk| proves_loss(segments, chunk, end))).await;
+        // Without a second replica, nothing else shows what a failing device has.
+        if results.iter().any(|result| *result.as_ref().unwrap_or(&!segments.is_replicated())) {
             return Err(corrupt);
         }
+        is_searched |= chunks.iter().zip(results).any(|((store_number, stat), result)| {
+            result.is_ok()
+                && stat.id.segment == segment
+                && segments.store_set(segment).contains(*store_number)
+        });
     }
-    Ok(())
+    // A search that has failed on every replica has found no record, but proves nothing.
+    if is_searched { Ok(()) } else { Err(unproven) }
 }
 
 /// Returns the chunks that may have records after the missing one at `end` of `run`. If that is a *next* record, they are in
@@ -91,17 +103,25 @@ pub(super) async fn find_header_copy<C: Chunks>(
 }
 
 /// Returns true if the store of a replica remembers that it has written beyond `end`. The record there then looks torn,
-/// but is damaged, and may have been acknowledged.
-async fn has_written_beyond<C: Chunks>(segments: &Segments<C>, end: &Chain) -> bool {
+/// but is damaged, and may have been acknowledged. Also returns true if no store answers.
+async fn may_have_written_beyond<C: Chunks>(segments: &Segments<C>, end: &Chain) -> bool {
     let probe = async |replica: Replica<C::Chunk>| {
         segments.with_timeout(replica.chunk.append(segments.epoch(), end.offset, &[])).await
     };
     let answers = join(segments.replicas(end.segment).into_iter().map(probe)).await;
     answers.iter().any(|answer| matches!(answer, Err(StoreError::NotAtEnd { .. })))
+        || answers.iter().all(|answer| answer.as_ref().is_err_and(is_outage))
 }
 
-/// Returns true if `chunk` has a record that was sent after the record at `end` had been acknowledged, or may hide one.
-async fn proves_loss<C: Chunks>(segments: &Segments<C>, chunk: &(u8, ChunkStat), end: &Chain) -> bool {
+/// Returns true if `chunk` has a record that was sent after the record at `end` had been acknowledged.
+///
+/// # Errors
+/// The store has failed before such a record was found.
+async fn proves_loss<C: Chunks>(
+    segments: &Segments<C>,
+    chunk: &(u8, ChunkStat),
+    end: &Chain,
+) -> Result<bool, StoreError> {
     let is_last = chunk.1.id.segment == end.segment;
     let range = match segments.store_set(end.segment).len() {
         _ if !is_last => FIRST_HEADER,
@@ -111,8 +131,7 @@ async fn proves_loss<C: Chunks>(segments: &Segments<C>, chunk: &(u8, ChunkStat),
     let mut is_proven = false;
     let mut each = |_, record: &Record<'_>| is_proven |= record.acknowledged_below() > end.sequence;
     let searched = search_headers(segments, chunk, range, &mut each).await;
-    // Without a second replica, nothing else shows what a failing device has.
-    is_proven || (searched.is_err() && !segments.is_replicated())
+    if is_proven { Ok(true) } else { searched.map(|()| false) }
 }
 
 /// Calls `each` with the offset and the header of every record within the bytes `range` of a chunk, whatever damage lies

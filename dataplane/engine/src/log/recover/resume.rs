@@ -220,12 +220,15 @@ impl<C: Chunks> ReadLog<C> {
         let replicas = segments.replicas(walked.segment).into_iter();
         let responsive = replicas.filter(|replica| !segments.absent().contains(replica.store_number));
         let checks = responsive.map(|replica| (replica.store_number, self.is_complete(walked, replica)));
-        let checked = segments.join_stores(segments.timer(), checks).await.into_iter();
-        let complete: StoreSet =
-            checked.filter(|(_, result)| *result == Ok(true)).map(|(at, _)| at).collect();
-        // If every replica is damaged, each may have blocks that the others lack.
+        let checked = segments.join_stores(segments.timer(), checks).await;
+        let [complete, short]: [StoreSet; 2] = [true, false]
+            .map(|wanted| checked.iter().filter(|(_, it)| *it == Ok(wanted)).map(|(at, _)| *at).collect());
         if !complete.is_empty() {
             segments.set_aside(walked.segment, walked.present.without(complete));
+        } else if short != walked.present {
+            // The complete replica has stopped answering. Only if every replica is damaged do all stay, because each may have
+            // blocks that the others lack.
+            segments.set_aside(walked.segment, short);
         }
     }
 

@@ -243,10 +243,15 @@ impl<'a, C: Chunks> Walk<'a, C> {
         let mut restored_at = None;
         while !is_at_end(&chain) {
             let Some((record, bytes)) = scan.next(&chain).await else {
-                // A replica that has failed since the listing may have the missing record, like one that is absent.
-                let has_read_all = has_all && !scan.has_failed_replica();
+                // A replica that has failed since the listing may have the missing record. From here on it counts as absent: it
+                // neither confirms the end, nor gets a seal that would hide its later records from the comparison with the cut.
+                let failed = scan.failed_stores();
+                self.log.seen = self.log.seen.without(failed);
+                if failed != present {
+                    segments.set_aside(segment, failed);
+                }
+                let has_read_all = has_all && failed.is_empty();
                 let Err(error) = self.check_stop(run, &scan, &chain, sealed, has_read_all).await else {
-                    self.log.seen = self.log.seen.without(scan.failed_stores());
                     break;
                 };
                 if !scan.may_merge() || restored_at.replace(chain.offset) == Some(chain.offset) {
