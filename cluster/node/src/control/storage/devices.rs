@@ -96,6 +96,8 @@ pub(super) struct Devices<P: Platform> {
     placement: RefCell<DevicePlacement>,
     /// The abandoned devices that have I/O outstanding, by driver.
     hung: RefCell<BTreeMap<ReactorId, BTreeSet<Uuid>>>,
+    /// The devices whose chunks the pool lists. A device that is joining the pool is a member before that.
+    listed: RefCell<BTreeSet<Uuid>>,
     /// The groups that each missing device had chunks of when it left the pool.
     last_groups: RefCell<BTreeMap<Uuid, BTreeSet<GroupId>>>,
     /// True if `--drop-newer` has applied to a device that was ahead of the state.
@@ -123,6 +125,7 @@ impl<P: Platform> Devices<P> {
             missing,
             placement,
             hung: RefCell::default(),
+            listed: RefCell::default(),
             last_groups: RefCell::default(),
             has_overruled_device: Cell::new(false),
         }
@@ -563,20 +566,21 @@ impl<P: Platform> Devices<P> {
     pub async fn survey(&self, id: Uuid, is_undrainable: bool) -> Result<DeviceSurvey, Reason> {
         let state = self.control.state();
         let device = state.devices().find(id)?;
+        let was_listed = self.listed.borrow().contains(&id);
         let groups = self.groups_on(&state, id).await?.iter().map(|group| group.id).collect();
         // After the listing, which is incomplete if the device has left the pool meanwhile.
         let status = self.dispatcher.on_pool(async move |pool| {
             pool.devices().iter().find(|store| store.device() == id).map(|store| store.status())
         });
         let status = status.await?;
-        let (presence, groups) = match status.as_ref().map(|status| status.is_gone) {
-            Some(false) if !self.disks.is_unplugged(device).await => (Presence::Present, Some(groups)),
-            Some(_) => (Presence::Unplugged, Some(groups)),
-            None => {
-                let presence =
-                    if self.missing.contains(id) { Presence::Missing } else { Presence::Unplugged };
-                (presence, self.last_groups.borrow().get(&id).cloned())
-            }
+        let groups = match was_listed && status.is_some() {
+            true => Some(groups),
+            false => self.last_groups.borrow().get(&id).cloned(),
+        };
+        let presence = match status.as_ref().map(|status| status.is_gone) {
+            Some(false) if !self.disks.is_unplugged(device).await => Presence::Present,
+            None if self.missing.contains(id) => Presence::Missing,
+            _ => Presence::Unplugged,
         };
         Ok(DeviceSurvey {
             presence,
@@ -646,6 +650,7 @@ impl<P: Platform> Devices<P> {
             self.release(id).await;
             return Err(cause);
         }
+        self.listed.borrow_mut().insert(id);
         self.recorder.attach(id, self.placement.borrow_mut().place(id, None), position);
         let _ = self
             .dispatcher
@@ -656,6 +661,7 @@ impl<P: Platform> Devices<P> {
 
     /// Drops all reactors' references to a device, which releases its disk.
     async fn detach(&self, id: Uuid) -> Result<(), Stopped> {
+        self.listed.borrow_mut().remove(&id);
         self.recorder.detach(id);
         self.release(id).await;
         self.dispatcher.on_pool(async move |pool| pool.remove(id).await).await

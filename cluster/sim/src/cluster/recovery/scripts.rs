@@ -58,7 +58,7 @@ impl Script {
         self.bed.in_time("the recovery", recover).await;
     }
 
-    pub(super) async fn add_devices(&self, machine: &Machine, paths: Vec<String>) {
+    pub async fn add_devices(&self, machine: &Machine, paths: Vec<String>) {
         for path in paths {
             let added =
                 machine.call(async |control| control.add_device(path, None, false).await.map(drop)).await;

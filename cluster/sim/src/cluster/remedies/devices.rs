@@ -6,11 +6,12 @@ use std::time::Duration;
 use ashlar_api::{LossVerdict, RemovalMethod, ReplaceDeviceRequest, ReplacementView, codes};
 use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, DiskFaults, DiskId, Profile, Rate};
-use ashlar_state::{ApiError, ApiErrorKind, Device, DeviceState, ErrorCode};
-use futures_lite::future::zip;
+use ashlar_state::{Action, ApiError, ApiErrorKind, Device, DeviceState, ErrorCode, NodeReport};
+use futures_lite::future::{or, zip};
 use uuid::Uuid;
 
-use crate::cluster::directed::{Measured, Script, run_adjusted};
+use crate::cluster::directed::{Measured, Script, group_plan, run_adjusted};
+use crate::host::Tolerance;
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::plan::{GroupPlan, NodePlan};
@@ -425,6 +426,49 @@ pub fn unreliable_disk(test: &str, seed: u64) -> Measured {
             .await;
         bed.follow(&scene.api, remedy, &[("NEW_DISK", path)]).await;
         scene.verify(path).await;
+    })
+}
+
+/// Assesses the forced removal of a failed device again and again while its disk returns. The device has chunks of a group with
+/// 1 replica, so every assessment must state the loss.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn removal_of_a_returning_device(test: &str, seed: u64) -> Measured {
+    run_at(test, seed, Place::SingleNode, async |script| {
+        let scene = Scene::new(script, Place::SingleNode).await;
+        let bed = &script.bed;
+        let mut unreplicated = bed.tenant("solo", group_plan(1, 1, 1), Tolerance::default());
+        bed.in_time("creating the group", unreplicated.set_up()).await;
+        bed.in_time("writing", unreplicated.probe()).await;
+        let _disruption = bed.disrupt();
+        scene.machine.crash(Crash::Power);
+        scene.unplug();
+        scene.machine.start();
+        bed.in_time("the restart", bed.wait_until(|| scene.machine.is_ready())).await;
+        let id = scene.old.id;
+        let cause = "it has vanished".to_owned();
+        script.submit(Action::Report(NodeReport::FailDevice { device: id, cause })).await;
+        // The mirrored group gets a new fence meanwhile, which the disk must store before the pool lists its chunks.
+        scene.write().await;
+        scene.machine.bays.plug(&scene.old.path, scene.disk);
+        let assess = async {
+            loop {
+                let plan = scene.api.call(async move |control| {
+                    let device = control.state().devices().all()[&id].clone();
+                    control.plan_forced_removal(&device).await
+                });
+                let plan = plan.await.expect("the node is up").expect("the device exists");
+                let is_stated =
+                    plan.method != RemovalMethod::Abandon || plan.loss.verdict != LossVerdict::None;
+                script.ensure("removal", is_stated, format!("the loss is not stated: {plan:?}")).await;
+                bed.sleep_below(Duration::from_micros(10)).await;
+            }
+        };
+        let reopen = script.add_devices(&scene.machine, vec![scene.old.path.clone()]);
+        bed.in_time("reopening", or(reopen, assess)).await;
+        bed.await_health().await;
+        bed.in_time("reading", unreplicated.audit()).await;
     })
 }
 

@@ -43,6 +43,11 @@ fn the_last_current_replica_is_not_abandoned() {
 }
 
 #[test]
+fn a_returning_device_does_not_pass_for_empty() {
+    run_seeds(2, &[], |seed| Ok(devices::removal_of_a_returning_device("a_returning_device", seed)?.0));
+}
+
+#[test]
 fn a_failed_drain_is_taken_back_or_repeated() {
     run_seeds(1, &[], |seed| Ok(devices::failed_drain("a_failed_drain_is", seed)?.0));
 }
