@@ -93,3 +93,15 @@ fn a_clone_that_no_state_lists_reads_its_inherited_blocks() {
 fn groups_of_a_returning_node_are_found() {
     crate::run_seeds(1, &[], |seed| found_groups::returning_node("groups_of_a_returning", seed));
 }
+
+#[test]
+fn groups_on_a_disk_that_moves_during_the_audit_are_retained() {
+    crate::run_seeds(4, &[], |seed| found_groups::disk_moved_during_audit("groups_on_a_disk_that", seed));
+}
+
+#[test]
+fn a_rolled_back_lane_retains_the_history_of_the_other_lane() {
+    crate::run_seeds(5, &["rollback: compared during the deletion"], |seed| {
+        rollback::in_one_lane("a_rolled_back_lane", seed)
+    });
+}

@@ -12,11 +12,13 @@ use ashlar_env::units::VolumeId as EngineVolumeId;
 use ashlar_state::{
     Action, Group, GroupId, LaneCut, Name, Origin, RecoveryAction, State, Unlisted, VolumeId,
 };
+use uuid::Uuid;
 
 use super::describer::read_descriptions;
 use super::dispatch::Dispatcher;
 use super::inventory::PoolInventory;
 use super::placement::GroupLane;
+use super::replicas::StoredReplicas;
 use crate::data::engine::snapshot_number;
 use crate::data::interface::DynEngine;
 use crate::platform::Platform;
@@ -29,12 +31,17 @@ pub(super) async fn audit_pool<P: Platform>(
     env: P::Env,
     dispatcher: Rc<Dispatcher>,
     inventory: Rc<PoolInventory>,
+    replicas: Rc<StoredReplicas>,
     control: ControlHandle,
 ) {
+    let devices = || {
+        let is_settled = inventory.has_all_devices() && !replicas.is_paused();
+        is_settled.then(|| control.state().local_devices().map(|device| device.id).collect())
+    };
     let is_unconfirmed = |state: &State| state.history().is_pool_unconfirmed(state.local_node());
     loop {
         control.wait_for_state(|state| is_unconfirmed(state).then_some(())).await;
-        if !inventory.has_all_devices() || confirm_pool(&dispatcher, &control).await.is_none() {
+        if confirm_pool(&dispatcher, &control, devices).await.is_none() {
             env.sleep_until(env.now().plus(RETRY_INTERVAL)).await;
         }
     }
@@ -94,7 +101,13 @@ pub(super) async fn check_cuts<P: Platform>(
     }
 }
 
-async fn confirm_pool(dispatcher: &Dispatcher, control: &ControlHandle) -> Option<()> {
+/// Reports the lanes of the pool that the state lacks. `devices` returns the pool's devices, unless one is missing or arriving.
+async fn confirm_pool(
+    dispatcher: &Dispatcher,
+    control: &ControlHandle,
+    devices: impl Fn() -> Option<BTreeSet<Uuid>>,
+) -> Option<()> {
+    let listed_devices = devices()?;
     let stored = dispatcher.on_pool(async |pool| pool.stored_lanes()).await.ok()?;
     // Another node may have created a group since.
     control.read_barrier().await.ok()?;
@@ -114,6 +127,9 @@ async fn confirm_pool(dispatcher: &Dispatcher, control: &ControlHandle) -> Optio
             }
         }
     }
+    // The confirmation would let the sweep delete the unlisted lanes of a disk that has arrived since the listing. A disk that
+    // arrives from now on is committed after the confirmation, and makes the pool unconfirmed again.
+    (devices()? == listed_devices).then_some(())?;
     control.submit(Action::Recovery(RecoveryAction::ConfirmPool { unlisted })).await.ok().map(drop)
 }
 

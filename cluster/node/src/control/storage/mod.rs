@@ -269,6 +269,7 @@ impl<P: Platform> NodeStorage<P> {
             env.clone(),
             dispatcher.clone(),
             self.inventory.clone(),
+            self.replicas.clone(),
             self.control.clone(),
         ));
         env.spawn(audit::list_found_groups(env.clone(), self.control.clone()));

@@ -116,7 +116,9 @@ impl StoredReplicas {
             let may_rejoin = self.control.state().catalog().group_of_lane(group).is_some();
             let is_current = !may_rejoin || self.control.read_barrier().await.is_ok();
             let state = self.control.state();
-            if !is_current || state.local_cuts(GroupId(key.0)).next().is_some() {
+            // A cut in another lane of the group counts too. The sweep deletes the lane once the cuts have ended.
+            let has_cut = state.local_cuts(GroupId(key.0)).next().is_some();
+            if !is_current || has_cut || state.retains_local_history(GroupId(key.0)) {
                 self.deleted.borrow_mut().insert(key);
             } else if state.stores_lane(GroupId(key.0)) {
                 self.discard_unassigned(key).await;
@@ -135,6 +137,11 @@ impl StoredReplicas {
         self.requested.wait_until(|| self.deletions.get() == 0).await;
     }
 
+    /// Returns true while a device of another node is joining the pool, and the state does not list it here yet.
+    pub fn is_paused(&self) -> bool {
+        self.arriving.get().is_some()
+    }
+
     /// Ends the pause for `device`, if there is one.
     pub fn resume_after(&self, device: Uuid) {
         self.arriving.update(|arriving| arriving.filter(|it| *it != device));
@@ -142,7 +149,7 @@ impl StoredReplicas {
 
     /// Runs `deletion`, unless deletions are paused.
     async fn unless_paused<T>(&self, deletion: impl Future<Output = T>) -> Option<T> {
-        if self.arriving.get().is_some() {
+        if self.is_paused() {
             return None;
         }
         self.deletions.update(|count| count + 1);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ashlar_api::codes;
 use ashlar_control::service::Startup;
+use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, Failure, Report};
 use ashlar_state::{Action, ErasureCode, KeyId, NewTarget, State};
 
@@ -193,6 +194,49 @@ pub fn returning_node(test: &str, seed: u64) -> Result<Report, Failure> {
         script.export_again(&before).await;
         bed.in_time("using the found group", late.probe()).await;
         bed.await_health().await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}
+
+/// Recovers one node from a backup that lacks the groups of the two other nodes, and moves both their disks to that node. The
+/// second disk arrives while the node reports the groups of the first. The node must retain the groups of both.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn disk_moved_during_audit(test: &str, seed: u64) -> Result<Report, Failure> {
+    let adjust = |nodes: &mut [NodePlan], _: &mut GroupPlan| nodes.iter_mut().for_each(|it| it.devices = 1);
+    let measured = run_adjusted(test, seed, 3, Planted::default(), adjust, async move |script| {
+        let (bed, backup) = (&script.bed, script.backup().await);
+        // Each node gets about two of these groups.
+        for name in ["a", "b", "c", "d", "e", "f"] {
+            let mut tenant = bed.tenant(name, group_plan(1, 1, 1), forgiving());
+            bed.in_time("creating a group", tenant.set_up()).await;
+            bed.in_time("writing", tenant.write_once()).await;
+        }
+        let (before, _disruption) = (bed.state().expect("a node is up"), bed.disrupt());
+        script.lose_data_directories();
+        break_state_areas(script, &bed.machines);
+        script.recover_on(&bed.machines[..1], Startup::Restore(backup)).await;
+
+        let receiver = &bed.machines[0];
+        let node = script.id_of(receiver);
+        let moves = bed.machines[1..].iter().map(|absent| {
+            let (disk, path) = (absent.bays.disks()[0], format!("/dev/{}", absent.name));
+            absent.bays.unplug(&bed.control, disk);
+            receiver.bays.plug(&path, disk);
+            script.add_devices(receiver, vec![path])
+        });
+        bed.in_time("moving the disks", join_all(moves)).await;
+        let is_confirmed = || receiver.state().is_some_and(|it| !it.history().is_pool_unconfirmed(node));
+        bed.in_time("the audit", bed.wait_until(is_confirmed)).await;
+        let state = receiver.state().expect("the node is up");
+        for (name, group) in before.catalog().groups().iter().filter(|(_, it)| it.unwritten_lanes.is_empty())
+        {
+            let is_retained = state.catalog().group_by_id(group.id).is_some()
+                || state.history().retains_unlisted(node, group.id);
+            script.ensure("audit", is_retained, format!("group {name} counts as garbage")).await;
+        }
         Duration::ZERO
     });
     measured.map(|(report, _)| report)

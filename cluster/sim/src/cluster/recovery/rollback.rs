@@ -7,6 +7,7 @@ use std::time::Duration;
 use ashlar_api::codes;
 use ashlar_config::Bytes;
 use ashlar_engine::ids::SegmentKind;
+use ashlar_env::timeout::within;
 use ashlar_sim::{Crash, DiskId, Failure, Report};
 use ashlar_state::{Action, LaneCut, NodeRole};
 
@@ -172,4 +173,45 @@ pub(super) async fn roll_back(script: &Script, victim: &Rc<Machine>, gateway: &R
     bed.in_time("starting", bed.wait_until(|| victim.is_ready())).await;
     // The copies have other serial numbers.
     script.add_devices(victim, paths).await;
+}
+
+/// Rolls one of 2 replica nodes back in one of 2 lanes. The other node returns after it has left the group, and its deletion of
+/// that group races with the owner's comparison. Its history must still be complete in both lanes.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn in_one_lane(test: &str, seed: u64) -> Result<Report, Failure> {
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        (group.replicas, group.min_replicas, group.lanes) = (2, DEFAULT_MINIMUM, 2);
+        for node in nodes {
+            (node.devices, node.reactors, node.placement.rebalance) = (1, 2, false);
+        }
+    };
+    let measured = run_adjusted(test, seed, 3, Planted::default(), adjust, async move |script| {
+        let (bed, victim, intact) = (&script.bed, script.owner(), script.replicas().remove(0));
+        let (third, node) =
+            (script.all_but(&[victim.clone(), intact.clone()]).remove(0), script.id_of(&intact));
+        let disruption = bed.disrupt();
+        roll_back(script, &victim, &third, 3).await;
+        bed.in_time("replacing the absent node", bed.wait_until(|| !script.group().is_stored_on(node))).await;
+        intact.start();
+        while !intact.is_ready() {
+            bed.sleep(Duration::from_micros(20)).await;
+        }
+        // The node has just begun the deletion. Its control reactor stalls until the owner has compared both lanes.
+        let set_hung = |is_hung| bed.control.set_reactor_hung(intact.id, intact.plan.reactors, is_hung);
+        set_hung(true);
+        let has_diverged = || third.state().is_some_and(|it| it.divergence(&script.group()).is_some());
+        let compared = within(&bed.env, Duration::from_millis(1500), bed.wait_until(has_diverged)).await;
+        ashlar_sim::sometimes!(bed.env.marks(), compared.is_some(), "rollback: compared during the deletion");
+        set_hung(false);
+        let remedy = bed.await_remedy(&third, &codes::data::GROUP_DIVERGED, 1).await;
+        bed.sleep(Duration::from_secs(3)).await;
+        bed.follow(&third, remedy, &[("NODE", intact.name.as_str())]).await;
+        script.audit().await;
+        drop(disruption);
+        bed.await_health().await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
 }
