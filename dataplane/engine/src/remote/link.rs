@@ -114,12 +114,13 @@ impl Link {
         self.update_needed.notify();
     }
 
-    /// Sends an append, unless an earlier one of its chunk has failed on the way to another node.
-    pub(super) fn append(&self, request: IoRequest, failed_at: &FailedAt) -> Call<IoReply> {
+    /// Sends an append, unless an earlier one of its chunk has failed on the way to another node. Without `failed_at`, the
+    /// append is sent in any case, and the store's answer is returned as it is.
+    pub(super) fn append(&self, request: IoRequest, failed_at: Option<&FailedAt>) -> Call<IoReply> {
         // A store of this node sees every append, and so rejects those after a failed one by itself.
-        let record = (!self.is_local).then(|| (request.offset, Rc::clone(failed_at)));
+        let record = failed_at.filter(|_| !self.is_local).map(|it| (request.offset, Rc::clone(it)));
         let (completion, reply) = IoCompletion::new(&self.io_calls, record);
-        match failed_at.get() {
+        match failed_at.and_then(|it| it.get()) {
             None => self.send_io(request, completion),
             Some(_) => completion.complete(IoReply::error(GONE)),
         }

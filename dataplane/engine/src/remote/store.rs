@@ -693,7 +693,7 @@ impl Chunk for RemoteChunk {
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let request = self.request(offset, IoOperation::Append(epoch, data.iter().cloned().collect()));
         // An empty append only asks for the end. It leaves no gap, and the answer must not depend on earlier ones.
-        let failed_at = if data.is_empty() { &FailedAt::default() } else { &self.entry.failed_at };
+        let failed_at = (!data.is_empty()).then_some(&self.entry.failed_at);
         let reply = self.store.link.append(request, failed_at);
         let chunk = self.clone();
         async move { chunk.conclude(reply.await).map(drop) }

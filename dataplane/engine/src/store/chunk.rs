@@ -275,7 +275,16 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
 
     fn claim(&self, epoch: Epoch, offset: u32, data: &[Buf]) -> Result<Claim, StoreError> {
         let align = self.store.superblock.get().geometry.align_bytes as usize;
-        self.store.device.check()?;
+        match self.store.device.check() {
+            // A takeover asks for the end. A failed device cannot tell which of its last writes were complete, but it is readable,
+            // and so must not pass for unreachable.
+            Err(StoreError::Disk(DiskError::Latched(_)))
+                if data.is_empty() && epoch > self.entry.label.epoch =>
+            {
+                return Ok(Claim::Empty);
+            }
+            checked => checked?,
+        }
         if data.iter().any(|piece| !piece.len().is_multiple_of(align)) {
             return Err(StoreError::OutOfRange);
         }

@@ -38,6 +38,8 @@ enum Fault {
     Leaving,
     /// The device becomes unreachable after this many reads.
     LeavingAfter(u32),
+    /// All sectors become unreadable after this many reads.
+    UnreadableAfter(u32),
     /// The device is unreachable from after the fence until the commit of a cut.
     LeavingUntilCut,
     /// The takeover does not reach the device.
@@ -148,7 +150,14 @@ impl DeadLog {
                 }
                 Fault::Failing => fail(0..u32::MAX, DiskError::Latched("failed".into())),
                 Fault::Leaving | Fault::LeavingUntilCut => fail(0..u32::MAX, DiskError::Gone),
-                Fault::LeavingAfter(count) => reads.add(SEGMENT, 0..u32::MAX, ReadFault::GoneAfter(count)),
+                Fault::LeavingAfter(count) => {
+                    reads.add(SEGMENT, 0..u32::MAX, ReadFault::FailsAfter(count, DiskError::Gone))
+                }
+                Fault::UnreadableAfter(count) => reads.add(
+                    SEGMENT,
+                    0..u32::MAX,
+                    ReadFault::FailsAfter(count, DiskError::Medium("unreadable".into())),
+                ),
                 Fault::Absent => medium.set_faults(|faults| faults.gone = true),
             }
         }
@@ -241,17 +250,21 @@ fn a_segment_of_the_real_size_is_read_in_parts() {
 }
 
 #[test]
-fn damage_does_not_pass_for_the_end_if_the_only_reachable_replica_leaves_during_the_search() {
+fn damage_does_not_pass_for_the_end_if_the_only_reachable_replica_fails_during_the_search() {
     run(|env| async move {
-        let mut outcomes = Vec::new();
-        for reads in 0..8 {
-            let log = DeadLog::write(&env, media(2, 8), 5, 2).await;
-            outcomes.push(
-                log.take_over(&[&[Fault::Data(2), Fault::LeavingAfter(reads)], &[Fault::Absent]]).await,
+        for failure in [Fault::LeavingAfter, Fault::UnreadableAfter] {
+            let mut outcomes = Vec::new();
+            for reads in 0..8 {
+                let log = DeadLog::write(&env, media(2, 8), 5, 2).await;
+                outcomes.push(log.take_over(&[&[Fault::Data(2), failure(reads)], &[Fault::Absent]]).await);
+            }
+            assert!(
+                !outcomes.iter().any(|it| matches!(it, Outcome::Finds(_))),
+                "{:?}: {outcomes:?}",
+                failure(0)
             );
+            assert_eq!([&outcomes[0], &outcomes[7]], [&Outcome::Interrupted, &Outcome::Corrupt]);
         }
-        outcomes.dedup();
-        assert_eq!(outcomes, [Outcome::Interrupted, Outcome::Corrupt]);
     });
 }
 

@@ -34,8 +34,8 @@ pub enum StoreChunk {
 pub enum ReadFault {
     /// Every such read fails.
     Fails(DiskError),
-    /// This many such reads succeed, and then the device becomes unreachable.
-    GoneAfter(u32),
+    /// This many such reads succeed, and all further ones fail.
+    FailsAfter(u32, DiskError),
     /// The next such read returns a wrong value of one of those bytes.
     WrongOnce,
 }
@@ -64,8 +64,8 @@ impl ReadFaults {
         let Some(nth) = faults.iter().position(overlaps) else { return Ok(read) };
         match faults[nth].clone() {
             (_, _, ReadFault::Fails(error)) => Err(error.into()),
-            (_, _, ReadFault::GoneAfter(count)) => {
-                faults[nth].2 = ReadFault::GoneAfter(count.checked_sub(1).ok_or(DiskError::Gone)?);
+            (_, _, ReadFault::FailsAfter(count, error)) => {
+                faults[nth].2 = ReadFault::FailsAfter(count.checked_sub(1).ok_or(error.clone())?, error);
                 Ok(read)
             }
             (_, bytes, ReadFault::WrongOnce) => {

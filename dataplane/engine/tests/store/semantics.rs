@@ -394,3 +394,17 @@ fn each_step_leaves_slots_to_the_later_steps_and_to_freeing_lanes() {
         });
     }
 }
+
+/// Other nodes get every error of a failed device as an outage, for which a takeover would wait for ever.
+#[test]
+fn a_failed_device_answers_the_empty_append_of_a_takeover() {
+    fault_free(|env, disk| async move {
+        let disk = TestDisk::open(&env, disk);
+        let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
+        let chunk = store.create(id(0, 0), Epoch(1), SegmentSecret::NONE).await.unwrap();
+        disk.disk_state.failing.set(true);
+        assert!(chunk.append(Epoch(1), 0, &[data(&env, 1, 512)]).await.is_err());
+        assert!(chunk.append(Epoch(1), 512, &[]).await.is_err());
+        assert_eq!(chunk.append(Epoch(2), 0, &[]).await, Ok(()));
+    });
+}

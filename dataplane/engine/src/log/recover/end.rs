@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use ashlar_env::BufPool;
 use ashlar_env::buf::{MAX_BYTES, PoolPlan};
 use ashlar_env::join::join;
+use ashlar_env::{BufPool, DiskError};
 
 use super::RecoverError;
 use super::scan::{Chain, Scan};
@@ -131,11 +131,18 @@ async fn proves_loss<C: Chunks>(
     let mut is_proven = false;
     let mut each = |_, record: &Record<'_>| is_proven |= record.acknowledged_below() > end.sequence;
     let searched = search_headers(segments, chunk, range, &mut each).await;
-    if is_proven { Ok(true) } else { searched.map(|()| false) }
+    match searched {
+        _ if is_proven => Ok(true),
+        // The scan has just read the start of this range, so the whole disk has begun to fail.
+        Ok(false) if is_last => {
+            Err(DiskError::Medium("no sector after the end of the log is readable".into()).into())
+        }
+        searched => searched.map(|_| false),
+    }
 }
 
 /// Calls `each` with the offset and the header of every record within the bytes `range` of a chunk, whatever damage lies
-/// between them.
+/// between them. Returns false if the range has sectors, and none of them is readable.
 ///
 /// # Errors
 /// Any error of the chunk's store, other than unreadable sectors.
@@ -144,7 +151,7 @@ pub(super) async fn search_headers<C: Chunks>(
     (store_number, stat): &(u8, ChunkStat),
     range: Range<u32>,
     each: &mut dyn FnMut(u32, &Record<'_>),
-) -> Result<(), StoreError> {
+) -> Result<bool, StoreError> {
     let chunk = segments.store(*store_number).open(stat.id).ok_or(StoreError::NotFound)?;
     let align = segments.align_bytes();
     let end = range.end.min(stat.sealed.map_or(segments.segment_bytes(), |seal| seal.length));
@@ -152,9 +159,12 @@ pub(super) async fn search_headers<C: Chunks>(
     let cipher = (segments.cipher(), stat.id.segment);
     let mut bytes = Vec::new();
     let mut bytes_start = range.start;
+    let mut is_readable = range.start >= end;
     for at in (range.start..end).step_by(SEARCH_STEP_BYTES as usize) {
         let length = SEARCH_STEP_BYTES.min(end - at);
-        read_skipping_bad_sectors(&chunk, cipher, &pool, (at, length), align, &mut bytes).await?;
+        let unreadable_bytes =
+            read_skipping_bad_sectors(&chunk, cipher, &pool, (at, length), align, &mut bytes).await?;
+        is_readable |= unreadable_bytes < length;
         // A header may end in the next read.
         let searched =
             bytes.len().saturating_sub(if at + length < end { HEADERS_BYTES_MAX } else { FIXED_BYTES });
@@ -169,5 +179,5 @@ pub(super) async fn search_headers<C: Chunks>(
         bytes.drain(..searched);
         bytes_start += searched as u32;
     }
-    Ok(())
+    Ok(is_readable)
 }

@@ -285,6 +285,34 @@ fn damaged_last_record_does_not_pass_for_a_torn_one() {
     );
 }
 
+/// The new owner has restarted. Only another node remembers that the damaged record was written completely.
+#[test]
+fn another_node_shows_that_a_damaged_last_record_is_not_torn() {
+    script(
+        1,
+        |_| {},
+        |mut cluster| async move {
+            let (control, disks) = (cluster.world.control.clone(), cluster.world.disks.clone());
+            disks.iter().for_each(|disk| control.record_writes(*disk));
+            let old = cluster.create().await;
+            write(&old, 0, 1).await.unwrap();
+            write(&old, 0, 0xA7).await.unwrap();
+            for at in [1, 2] {
+                let sector = cluster.find_sector(at, &[0xA7; 512]);
+                control.damage(disks[at], sector, ashlar_sim::Damage::BitRot).unwrap();
+            }
+            cluster.crash(0);
+            cluster.crash(1);
+            cluster.restart(1);
+            cluster.set_owner(1);
+            assert!(cluster.open(Some(0)).await.is_err(), "only node 0 has the last write");
+
+            cluster.restart(0);
+            assert_eq!(read(&cluster.open(None).await.unwrap(), 0).await, Ok(0xA7));
+        },
+    );
+}
+
 #[test]
 fn rebuild_deletes_an_unsealed_chunk_next_to_a_complete_replica() {
     script(1, as_on_a_node, |cluster| async move {
